@@ -1,5 +1,10 @@
 """The life of an agent process: its start, its replacement and its exit.
 
+The *agent* is a background process that runs one node for all *workers* on a host, which are the
+application's own processes, such as those of gunicorn. A worker starts the agent if none is
+running, and sends it requests over a Unix socket. The agent's socket and lock files are in runtime
+directories, where a cleanup job may delete them.
+
 The agent's life follows that of its workers, not its signals. systemd sends SIGTERM to all
 processes of a service at once, and the workers still need the agent to finish their requests.
 
@@ -94,7 +99,7 @@ def _prepare_process(agent: Agent) -> None:
     # These signals make a server reload, and may be sent to all of its processes.
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, lambda *_: None)
-    # `BOOTSTRAP` has blocked the signals.
+    # The program that calls `main` (`launch.BOOTSTRAP`) has blocked all signals until now.
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     with suppress(ValueError, OSError):
         _, maximum = resource.getrlimit(resource.RLIMIT_NOFILE)

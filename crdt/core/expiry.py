@@ -16,6 +16,12 @@ without the write, and receivers would treat the write as removed.
 
 Expiry times are rounded up to tenths of a second, so that writes with similar deadlines expire
 together.
+
+The *kernel* is the state of one replica. It maps each key to an `Entry`: the key's concurrent
+writes, greatest first. A key with its entry is a *leaf*. A write is `(timestamp, replica, counter,
+payload)`, and the payload of a write with a TTL is `(expiry time, encoded content)`. The *key
+index* is the kernel's sorted list of visible keys. A *store* is the kernel that holds all values of
+a cluster member, and the *driver* is the code that runs the member's timers.
 """
 
 from __future__ import annotations
@@ -159,7 +165,7 @@ class ExpiryIndex:
         self._queue = ExpiryQueue()
         """The items of `deadlines`. An interrupt can leave a stale item."""
         self.defers_hiding = False
-        """Whether keys may stay overdue. This requires a call to `update` after every write."""
+        """Whether keys may stay overdue. A store sets this, and calls `update` after each write."""
         self._irregular: dict[bytes, None] = {}
         """The keys whose deadline may not be the time at which they become invisible, because they
         have concurrent writes, or because the scheduled write has not been made.

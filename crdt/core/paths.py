@@ -1,14 +1,18 @@
 """Paths, which encode the keys of nested values.
 
-A store or an `ORMap` holds many named values in a single kernel, so each leaf's key is a path.
-Every step of the path is a terminated name (see `keys.py`) followed by a type byte. The leaf's own
-key within its value comes last:
+A store or an `ORMap` holds many named values in one flat map of *leaves*. A leaf is the unit of
+replication, such as a set element or a map entry, and its key is a path. Every step of the path is
+an escaped name, the terminator 00 01 and a type byte. The leaf's own key within its value comes
+last:
 
     name type (name type …) leaf
 
 All keys of a value share the steps that lead to it. This prefix is the value's *section*. A name
 has one type, unless replicas created it concurrently with different types. In that case the
 sections coexist.
+
+A `Kind` is a CRDT type. `Kind.KIND` is its type byte, and `Kind.INSIDE` has the types that it can
+contain, by type byte. `INSIDE` is empty unless the type is a container.
 """
 
 from __future__ import annotations

@@ -6,6 +6,11 @@ are computed lazily. The hashes serve two comparisons:
 * The *digest* shows whether two stores have the same data. It omits tombstones and writes with a
   TTL, because each replica drops them at a different time.
 * A *range sync* compares the hashes of key ranges, which cover all leaves (`range_merger.py`).
+
+A leaf is *invisible* if the store has state for its key but readers find no value. The state may be
+a tombstone, a removal or hidden write (see `LeafHashes.removals`), or an *extra context*: dots seen
+for that key alone, beyond the store's causal context. The store's sorted key index omits invisible
+leaves, so this module tracks them for the range sync.
 """
 
 from __future__ import annotations
@@ -45,12 +50,18 @@ class LeafHashes:
     def __init__(
         self, kernel: Kernel, removals: Mapping[bytes, Entry], on_export: Callable[[], None]
     ) -> None:
-        """Track the leaves of `kernel`. `on_export` is called before hashes are read for a peer."""
+        """Track the leaves of `kernel`, which holds the store's writes and causal context.
+
+        `on_export` is called before hashes are read for a peer.
+        """
         self._kernel = kernel
         self.removals = removals
+        """The store's table of the writes that are replicated but that no reader may find: removals
+        that some member may still lack, and the *hidden* writes of values that have expired.
+        """
         self._on_export = on_export
         self.changed: dict[bytes, None] = {}
-        """The keys whose hashes are stale."""
+        """The keys whose hashes are stale. The store adds each key whose leaf it modifies."""
         self.invisible: SortedSet[bytes] = SortedSet()
         """The keys of invisible leaves that must still be sent in a range sync."""
         self._hashes: dict[bytes, int] = {}

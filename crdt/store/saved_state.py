@@ -1,8 +1,18 @@
 """Decodes and validates the disk records of a store. Start with `read_records`.
 
 The records (see `formats.py`) hold the store's causal context, one *leaf* for each key, and the
-*log*, which has the key of each recent update. Every dot of the context must end up either in the
-log or among the truncated dots.
+*log*, which has the key of each recent update. A leaf is a key with its concurrent writes. Members
+pull missing updates from the log, so every dot of the context must end up either in the log or
+among the *truncated* dots, for which the log is known to have no entry.
+
+The *extra context* of a key has the dots seen for that key alone, beyond the store's context. A
+*range sync* copies another member's data one key range at a time, and adopts that member's context
+only at the end. After a crash in between, the copied writes are therefore covered only by extra
+contexts. A *range record* saves one such context for many leaves.
+
+A *fragment* is an encoded set of leaves with a causal context. It may omit a *baseline*, which is a
+version vector that the members share. A *batch* is a run of one replica's dots that must become
+visible together, and is stored as a `Span`: (replica, first counter, last counter).
 
 Almost every leaf has a *compact* record with a single write. A store can have millions of them, so
 they are decoded column by column with `map` and `compress`, whose loops run in C.
@@ -63,9 +73,11 @@ class SavedState:
         self.truncated = CausalContext()
         """The dots of the context that are not in the log."""
         self.truncated_batches: Sequence[Span] = ()
+        """The end of each replica's most recent batch that is not in the log."""
         self.entries: dict[bytes, Entry] = {}
         self.extra_contexts: dict[bytes, CausalContext] = {}
         self.log: dict[str, dict[int, bytes]] = {}
+        """The key of each logged update, by replica and counter."""
         self.implying_writes: dict[bytes, Write] = {}
         """The writes whose log entries have no record, because the leaf implies them. By key."""
         self.obsolete_log_records: list[bytes] = []

@@ -1,7 +1,12 @@
 """The calls with which an application sets or reads the deadline of a name, or drops the name.
 
-An expired name is hidden first and removed later. Its timer may not have run yet, so each call
-begins by hiding the name if its deadline has passed.
+A *name* identifies a replicated value, and its *deadline* is a replicated write that says when the
+value expires. When the deadline passes, the member only *hides* the value's writes from readers,
+because another member may have extended the deadline concurrently. The writes are removed later.
+
+The timer that hides a name may not have run yet, so each call begins by hiding the name if its
+deadline has passed. Hiding can take several steps, so a call also completes it for its own name
+whenever any name has hidden writes (`store.hidden.names`).
 """
 
 from __future__ import annotations
@@ -22,6 +27,9 @@ class ExpiryCommands:
     """Checks and runs the calls of the application.
 
     Args:
+        names: Tracks the deadlines that have not passed on this member (`upcoming`), and the names
+            for which some member has seen a deadline pass (`expired`).
+        races: Recognizes a name that expired just after the application wrote to it.
         before_access: Hides a name if it has expired.
         write: Stores and schedules the deadline of a name. None cancels the deadline.
     """
@@ -95,4 +103,5 @@ class ExpiryCommands:
             self._before_access(name)
         if name not in names.expired:
             return self._deadlines.current(name)
+        # The stored deadline may be the one that has passed, so only an upcoming deadline counts.
         return next(iter(names.upcoming.get(name, ())), None)

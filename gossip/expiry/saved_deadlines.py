@@ -1,8 +1,17 @@
-"""Applies the deadlines in a backup, or in the data directory of another member.
+"""Applies the deadlines in a saved state: a backup, or the data directory of another member.
 
-When a deadline passes, the members record the writes that expire with it in a *cutoff*.
-A member that learns of a deadline after it has passed cannot tell which writes preceded it. A saved
-state can: if it has a deadline without a cutoff, all of its writes to that name are earlier.
+A *name* identifies a replicated value, and its *deadline* is a replicated write whose payload is
+the time at which the value expires. Only the writes made before that time expire. When a deadline
+passes, the members record these writes in a replicated *cutoff*, as the last counter of each
+replica. A cutoff is identified by the time of its deadline. It is *final* once it applies
+regardless of any extension of the deadline.
+
+A member that learns of a deadline after it has passed cannot tell which writes preceded it, so the
+merge of an old backup would bring back expired data. The saved state itself can tell, because a
+write after a deadline is always saved together with a cutoff. If the state has a deadline without a
+cutoff, all of its writes to that name are earlier, and this module adds them to a cutoff.
+
+A *leaf* is a store key with its concurrent writes, latest first. A `Fragment` is a set of leaves.
 """
 
 from __future__ import annotations
@@ -19,7 +28,11 @@ from .deadlines import CUTOFFS_SECTION, DEADLINES_SECTION, Deadlines, due_at, is
 
 
 class SavedDeadlines:
-    """The deadlines and cutoffs of a saved state, by the key prefix of their names."""
+    """The deadlines and cutoffs of a saved state, by the key prefix of their names.
+
+    The caller merges the state into the store `target` one key range at a time. It passes each
+    range to `read` before the merge, and to `on_merged` afterwards.
+    """
 
     def __init__(self, target: Store) -> None:
         self._target = target
@@ -35,7 +48,10 @@ class SavedDeadlines:
                 self._deadlines[encode_component(key[len(DEADLINES_SECTION) :])] = entry
 
     def unexpired(self, key: bytes, leaves: dict[bytes, Entry]) -> dict[bytes, Entry]:
-        """Return the `leaves` of the entry `key`, without the writes that a saved cutoff ends."""
+        """Return `leaves` without the writes that a final saved cutoff has expired.
+
+        All of the leaves must belong to the same name as the store key `key`.
+        """
         if not self._cutoffs or not (cutoffs := self._cutoffs.get(first_component(key))):
             return leaves
         now = self._target.clock.current_time()
@@ -44,7 +60,7 @@ class SavedDeadlines:
         return uncovered(leaves, bounds)
 
     def on_merged(self, fragment: Fragment) -> None:
-        """Add the overdue writes in a key range of the saved state to the target's cutoffs."""
+        """Add the writes in `fragment` whose saved deadline has passed to the target's cutoffs."""
         live, now = Deadlines(self._target), self._target.clock.current_time()
         overdue: defaultdict[bytes, list[Write]] = defaultdict(list)
         for key, entry in fragment.entries.items() if self._deadlines else ():

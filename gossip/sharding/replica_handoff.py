@@ -1,12 +1,19 @@
 """Drops the replica of a shard that is no longer assigned to this member, once that is safe.
 
-The members that are assigned a shard are its *holders*. In each *round*, they report whether their
-replica has caught up (`COMPLETE`), has all local writes (`HAS_ALL`), and has others (`HAS_MORE`).
-The local replica serves reads and writes until every holder confirms the first two.
+The members that are assigned a shard are its *holders*. In each *round*, this member compares its
+replica with theirs. Each holder reports whether its replica has caught up (`COMPLETE`), has all
+writes of the local replica (`HAS_ALL`), and has further writes (`HAS_MORE`). The local replica
+serves reads and writes until every holder confirms the first two.
+
+A report says nothing about writes that arrive during the round. The replica is therefore dropped
+only if its `version`, which counts its changes, is the same as at the start of the round.
 
 Suppose that the member tables of A and B disagree, and each takes the other for the holder. Both
 have all the data, so both would confirm, and both would drop it. A report therefore confirms
 nothing if its sender is handing off the shard too (`HANDING_OFF`).
+
+A set of shards is a bitmap. `once_complete` has the local replicas that are complete, or were
+complete before this member restarted.
 """
 
 from __future__ import annotations
@@ -49,14 +56,15 @@ class ReplicaHandoff:
         if is_leaving:
             self._leave_progress.record(replica, round_.versions[shard_id], sorted(confirmers))
         is_confirmed = bool(holders) and complete.issuperset(holders)
-        # A leaving member keeps some replicas on its disk as spares.
+        # A leaving member keeps a replica as a spare if the shard would otherwise be on too few
+        # members, hosts or zones.
         if not is_confirmed or has_shard(round_.kept, shard_id):
             return
         if replica.version == round_.versions[shard_id]:
             self._replicas.drop(shard_id)
         else:
-            # Executors send every write to all complete replicas, so a busy replica would change
-            # during every round. As an incomplete replica, it can be dropped in a later round.
+            # Every write is sent to all complete replicas, so a busy replica would change during
+            # every round. Mark the replica as incomplete, so that a later round can drop it.
             self._replicas.revoke(1 << shard_id)
 
     def _record_handoff_match(self, shard_id: int, replica: ShardReplica, round_: Round) -> None:

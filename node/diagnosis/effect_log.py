@@ -1,4 +1,12 @@
-"""Logs the warnings and membership events that a node's peer reports."""
+"""Logs the warnings and membership events that a node's peer, its protocol state machine, reports.
+
+A node runs inside an application, inside an *agent* (the standalone daemon), or temporarily to
+recover the data that an exited process has left on disk. Only a node inside an application logs the
+members' joins, failures, recoveries and leaves here. An agent logs them itself.
+
+A *local group* consists of the processes of one application on one host. A *hint* is the advice
+within a warning, such as a command to run.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +52,8 @@ class EffectLog:
     def on_warning(self, warning: OperatorWarning) -> None:
         """Log `warning`, with hints that the operator can run as they are."""
         level = logging.ERROR if warning.kind in ERROR_KINDS else logging.WARNING
+        # Both kinds mean that this member is leaving with data that no other member has. With "last
+        # holder" the data stays on its disk, and with "last copy" the member has no disk.
         # When a local group shuts down, one process is always last, so do not warn about it.
         is_last = warning.kind == "last copy" or (
             warning.kind == "last holder"
