@@ -1,4 +1,16 @@
-"""Starts an agent process, on behalf of a worker or of the agent that it replaces."""
+"""Starts an agent process, on behalf of a worker or of the agent that it replaces.
+
+A *host agent* is a background process that runs one node for all *workers* of an application on a
+host, such as the processes of a web server. A worker starts the agent if none is running.
+
+Each worker also sends the agent a `Launch` record. Once all workers have other settings or another
+version of coterie, as after a deployment, the agent stops its node and uses such a record to start
+its *successor*. If the two do not share a data directory, the successor gets the data of its
+predecessor as a *snapshot* file.
+
+The new process reports the outcome of its start on standard output, as a pickle: True if it serves
+requests, False if it has found another agent, or an encoded error.
+"""
 
 from __future__ import annotations
 

@@ -10,6 +10,11 @@ the state of a peer in a range sync (see `range_sync.py`).
 
 Merging a backup does not bring back data that was deleted later, because the store has already seen
 those writes. `rewrite.py` restores such data by writing it again.
+
+A *leaf* is a key with its live writes, such as one set element or map entry. An *invisible* key has
+state that readers do not see, such as a tombstone or an expired write. The key index omits these
+keys, so they are copied separately. A key's *extra context* has the dots that the store has seen
+for that key, but that are not in the store's causal context yet.
 """
 
 from __future__ import annotations
@@ -47,10 +52,11 @@ class Backup:
         # would stall the member.
         self._entries: dict[bytes, Entry] = {}
         self._extra: dict[bytes, CausalContext] = {}
+        """The extra context of each copied key that has one."""
         self._cursor: bytes | None = b""
         """The next visible key to copy, or None once all visible keys have been copied."""
         self._pending: list[bytes] = []
-        """Hidden or changed keys that still need to be copied."""
+        """Invisible or changed keys that still need to be copied."""
         self._changed: dict[bytes, None] = {}
         self._sorted_runs: list[list[bytes]] = [[]]
         """All copied keys, as sorted runs."""

@@ -1,12 +1,17 @@
 """Hides the writes of expired names from readers, and reveals or removes them later.
 
-When the deadline of a name (`Node.expire`) passes, the node chooses *bounds* that cover the writes
-from before the deadline. It cannot remove these writes yet, because another member may have
-extended the deadline.
+A *name* identifies a replicated value, whose keys share a prefix. When the deadline of a name
+(`Node.expire`) passes, the node chooses *bounds* that cover the writes from before the deadline. It
+cannot remove these writes yet, because another member may have extended the deadline.
 
-A hidden write moves from `Store.entries` to `Store.removals`. Like a removal, it is then merged,
-sent and saved with its key, but no reader finds it. Reads therefore need no filter, a counter
-starts a new part, and the name is free for another type. Hiding is local, and creates no update.
+Readers see only `Store.entries`. A second table, `Store.removals`, has the recent removals, which
+are merged, sent and saved with their key. A write is *hidden* by moving it to that table. Reads
+therefore need no filter, a counter starts from zero, and the name is free for another type. Hiding
+is local, and creates no update.
+
+The *kernel* is the store's CRDT state, and a *leaf* is a key with its live writes. A counter has a
+leaf, called a *part*, for the running totals of each writer. The tombstone of a part records the
+totals that were reset.
 """
 
 from __future__ import annotations
@@ -29,7 +34,7 @@ OTHER_REPLICAS = ""
 
 
 def is_covered(write: Write, bounds: Bounds) -> bool:
-    """Return whether `bounds` covers `write`, which a selective restore may have renamed."""
+    """Return whether `bounds` covers `write`, even if a restore gave its replica an alias."""
     _, replica, counter, _ = write
     return counter <= bounds.get(original_replica(replica), bounds.get(OTHER_REPLICAS, 0))
 
@@ -59,9 +64,8 @@ class HiddenName:
     pending: list[bytes] = field(default_factory=list)
     """The keys to which `bounds` has not been applied yet."""
     replaced_parts: dict[bytes, Entry] = field(default_factory=dict)
-    """The covered writes of the counter parts that a merge has changed. A *part* has one writer's
-    running totals. Its later versions include the expired totals, so they stay hidden until these
-    totals are reset.
+    """The covered writes of the counter parts that a merge has changed. The later versions of a
+    part include the expired totals, so they stay hidden until these totals are reset.
     """
 
 

@@ -1,13 +1,21 @@
-"""Keeps counters exact after `erase` has removed the tombstones of their parts.
+"""Keeps counters exact after `Node.erase` has removed the tombstones of their parts.
 
-A counter has one *part* for each *lane*, which only one process at a time owns and increments. A
-reset leaves a tombstone with the part's totals, so that only later increments count.
+A counter is the sum of its *parts*, each of which has one writer's running totals. A *lane* is the
+exclusive right to write one part of every counter, and one process at a time owns it. A reset
+leaves a tombstone with the part's totals, so that only later increments count.
 
-A tombstone contains the name of its counter, so `erase` removes it even in a lane whose owner is
-unknown. That owner may still return with an unsent change, and its part would then count in full.
-`erase` therefore leaves an anonymous record in an internal map: the name of the part, which is
-unique in the cluster, and the totals that were reset. A member that has both a record and a later
-version of the part writes the tombstone again. Only the owner of the lane removes the record.
+An erasure removes every trace of a value. A tombstone contains the name of its counter, so it is
+removed too, even if the owner of its lane is absent. Suppose that a part was reset at 5, while its
+absent owner had already counted to 6. When the owner returns, the counter would read 6, not 1.
+
+The erasure therefore leaves an anonymous *record* in a replicated map: the name of the part, which
+is unique in the cluster, and the totals that were reset. A member that has both a record and a
+later version of the part writes the tombstone again. A record does not name its counter, so the
+member must scan all keys for the part. Only the owner of the lane removes the record, once the
+restored tombstones are *stable*, which means that every member has them.
+
+This module mirrors the records in `LaneWriter.erased`, by lane and part. Adding "lanes" to the
+pending work schedules a call of `run_pending`.
 """
 
 from __future__ import annotations
@@ -41,6 +49,7 @@ class ErasedParts:
         self._obsolete: list[str] = []
         """The parts whose records can be removed once `_applied` is stable."""
         self._applied = CausalContext()
+        """The store's context when `_obsolete` was filled. It includes the restored tombstones."""
 
     def _on_record(self, part: str | bytes) -> None:
         if not isinstance(part, str):

@@ -4,16 +4,25 @@
 This module runs the timer. It works in slices, so even a million entries that expire together block
 the member for only a few milliseconds at a time.
 
-Clocks can be wrong, so an expired entry is hidden immediately but dropped only once its expiry is
-confirmed. If this member wrote entries while its clock was wrong, it rewrites them with corrected
-expiry times.
+An expired write is *hidden* from readers at once, but is still replicated, and reappears if the
+clock moves back. *Dropping* it deletes it for good, and leaves only its dot. A member whose clock
+is a day ahead must not drop the write: it would replicate the dot alone, and the receivers would
+treat the write as removed. A drop therefore waits for evidence that the time is right (`Proof`):
 
-A time is *confirmed* if the clocks of most members agree with it. A hidden key moves through up to
-three queues, and leaves them as soon as its writes can be dropped:
+* A time is *confirmed* if the clocks of most members agree with it.
+* A time is *trusted* if it agrees with a clock that has run for ten minutes without a jump.
+
+A *clock step* is a jump of this member's time, or a sleep of its host. After a step, the process
+*corrects* its own earlier writes: it rewrites them with expiry times that give the intended TTL.
+
+A hidden key moves through up to three queues, and leaves them as soon as its writes can be dropped:
 
 1. `newly_expired`: the writes are dropped if the time is confirmed and all members have them.
 2. `_retained`: the writes stay for a while, for the members that lack them.
 3. `_unconfirmed`: only the confirmation is missing, and is checked periodically.
+
+Expiry times are on the cluster's wall clock, whereas `now` is on the monotonic clock of the timers.
+`store.expiries.deadlines` has the next expiry time of each key.
 """
 
 from __future__ import annotations
@@ -126,8 +135,11 @@ class EntryExpiry:
         self._announced_steps = clock.steps
         """The clock steps for which `on_clock_change` has been called."""
         self.on_clock_change: Callable[[int], None] = lambda _: None
+        """Called after a clock step and before a correction. Set by the expiry of whole values."""
         self.repairs_caches = True
-        """Whether to call `CacheEntries.repair`. An observer would have to hand off its writes."""
+        """Whether a drop first calls `CacheEntries.repair`, which may write. `components.py` clears
+        this for an observer, such as a script, which would have to hand off these writes at exit.
+        """
 
     def reschedule(self, now: int) -> None:
         """Reschedule the expiry timer if the next expiry has changed or the clock was stepped."""

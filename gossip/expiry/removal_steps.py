@@ -1,7 +1,9 @@
-"""Removes the hidden writes of an expired name, once no extension can bring them back.
+"""Removes the writes of an expired value, once no extension of its deadline can bring them back.
 
-A replicated *cutoff* lists the writes that expire with a deadline. Removing them at the deadline
-would destroy data if a member that is cut off had extended it. The removal thus takes these steps:
+A *name* identifies a replicated value, and `Node.expire` gives it a replicated *deadline*. When the
+deadline passes, each member *hides* the writes that it has from readers, which can be undone, and
+lists them in a replicated *cutoff*. Removing them at once would destroy data if a member that is
+cut off had extended the deadline. The removal therefore takes these steps:
 
     Cutoff        Waits until                      Step
     unconfirmed   its time has certainly passed    Confirm it, which forbids further extensions.
@@ -9,9 +11,15 @@ would destroy data if a member that is cut off had extended it. The removal thus
     irrevocable   (no wait)                        Remove its writes, in slices.
     irrevocable   that removal is stable           Remove the cutoff itself.
 
-*Irrevocable* means confirmed and final; a write after the deadline makes a cutoff final early. An
-update is *stable* once every member has it. A name's *barrier* holds the updates that it waits for.
-Sets of writes are `Bounds`: the last counter of each replica.
+An update is *stable* once every member has it. A name's *barrier* is the causal context that must
+become stable before the next step. A *final* cutoff has replaced its deadline, and a write after
+the deadline makes a cutoff final early. *Irrevocable* means confirmed and final. A *retracted*
+cutoff was withdrawn, because the deadline was extended or a clock was wrong.
+
+A name can expire repeatedly, so its `ExpiredName` has the cutoffs by time. `latest` is the last
+cutoff that has taken effect, `expired_at` is its time, and `remaining` has the unexpired deadlines
+and cancellations. A deadline is *upcoming* until it passes on this member's clock. Sets of writes,
+such as a cutoff's `held`, are `Bounds`: the last counter of each replica.
 """
 
 from __future__ import annotations
@@ -56,7 +64,8 @@ class RemovalSteps:
         """Take the next step toward the removal of the expired writes and the cutoffs of `name`.
 
         Args:
-            name: An expired name that is refreshed and completely hidden. No batch may be open.
+            name: An expired name for which `ExpiredNames.refresh` has run, and whose expired writes
+                are all hidden. The store must have no open batch.
             max_keys: The maximum number of keys to remove.
             may_confirm: Whether to confirm the cutoffs whose time has certainly passed.
             is_stable: Whether the name's `barrier` is stable.

@@ -1,13 +1,18 @@
 """Tells a starting member which members are missing.
 
-A table sync covers only running members. A new member must also know the members that failed before
-it joined: they count toward a majority, shards wait for them, and an operator must be able to force
-them to leave. An `Admission` therefore has a hash of the responder's list of missing members, and
-the new member fetches each distinct list once, before it is ready. The list includes the members
-that left with a data directory, because an erasure must wait for them.
+The member table that a joining member receives has only running members. A new member must also
+know the members that failed before it joined: they count toward a majority, shards wait for them,
+and an operator must be able to force them to leave. The list of missing members also includes those
+that left with a data directory, because an erasure of data must wait for them.
 
-The new member treats these members like the members that it remembers from an earlier run. They are
-not added to the member table, so a stale list never gets a running member declared failed.
+A starting member asks the other members to confirm that they list it. Each response, an
+`Admission`, has a hash of the responder's list. The new member fetches each distinct list once,
+before it reports that it is ready.
+
+A *claim* is a SWIM record about a member. The fetched claims are *learned*, and join the claims
+saved by an earlier run in `Membership.restored_claims`. They are not added to the member table, so
+a stale list never gets a running member declared failed. A member with a restored claim is *absent*
+unless it has left. An *observer*, unlike a *full member*, never counts toward a majority.
 """
 
 from __future__ import annotations
@@ -44,7 +49,7 @@ class MissingMember(NamedTuple):
 
     claim: Claim
     is_expected: bool
-    """Whether the member counts toward a majority if `expected` is not set."""
+    """Whether the member counts toward a majority, unless the setting `expected` decides."""
     remaining: int
     """The nanoseconds after which the sender forgets the member."""
 
@@ -107,7 +112,7 @@ class MissingMembers:
 
     def _is_expected(self, claim: Claim) -> bool:
         # After all full members have exited, no majority can confirm that. An observer therefore
-        # takes a closed port as proof.
+        # takes a closed port, which `claim.refused` reports, as proof.
         has_exited = claim.refused and self._membership.me.is_observer
         return self._quorum.expects(claim.name) and not has_exited
 

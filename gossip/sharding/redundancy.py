@@ -1,7 +1,10 @@
-"""Defines when a shard is *sufficiently replicated*, for rebalancing, readiness and the leave.
+"""Defines when a shard is *sufficiently replicated*.
 
-A shard is sufficiently replicated if its replicas are on as many members, hosts and zones as its
-holders are. The replicas need not be on the holders themselves.
+Rebalancing uses this test, as does a member that waits to become ready or to leave.
+
+The *holders* of a shard are the members that are assigned to store it. A shard is sufficiently
+replicated if its replicas span as many members, hosts and zones as its holders do. The replicas
+need not be on the holders themselves.
 
 Counting members is not enough. Suppose that hosts A and B run two members each, and B restarts.
 Its members hand off their replicas, so every shard still has two, but both are on A. If that

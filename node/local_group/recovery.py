@@ -1,4 +1,15 @@
-"""Runs temporary members on the orphaned subdirectories of a node's data directory."""
+"""Runs temporary members on the orphaned subdirectories of a node's data directory.
+
+The processes of one application on a host form a *local group*. They share a data directory, in
+which each has a numbered subdirectory. Forked children share their parent's directory likewise. If
+four workers are killed and only two are started, two subdirectories are *orphans*. They may hold
+shards, or writes that never reached another member.
+
+`OrphanScan` finds the orphans that have such data. For each one, a temporary member joins through
+this node's `peer` (its protocol state machine), *announces* to the cluster which shard replicas it
+has, passes its data on, and stops. Until the announcements are made, `placement.is_recovering`
+keeps this node from treating the shards of absent members as unreachable.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +42,7 @@ async def recover_orphans(
 
     async def run(orphan: Orphan, on_announced: Callable[[], None]) -> None:
         config = get_config()
-        # In a local group, a running process may have taken over the name in another slot.
+        # In a local group, a running process with another number may have taken over the name.
         former_name = orphan.former_name if config.application is None else ""
         member = Config(
             name=former_name or HostName.own().numbered(orphan.number),
