@@ -2,7 +2,8 @@
 
 `async with Node(config) as node` returns after the node has joined, so a subscription in the block
 would miss the members that were already running. Delaying the events by a fixed time would make
-the outcome a race. They are kept instead, until the application has seen the cluster.
+the outcome a race. They are kept instead, until the application has seen the cluster, which
+it does by reading from a subscription (`discard`) or from the member table (`on_membership_read`).
 """
 
 from __future__ import annotations
@@ -32,9 +33,13 @@ class FirstEvents:
 
     def __init__(self) -> None:
         self.is_recording = False
-        """Whether the start is waiting for the cluster."""
+        """Whether the start is waiting for the cluster. `Subscribers.holding_events` sets this."""
         self.survives_reads = False
-        """Whether the events are kept even if the application reads the member table."""
+        """Whether the events are kept even if the application reads the member table.
+
+        `startup/data_wait.py` sets this if the start has waited for the right to continue the
+        counter totals of an earlier process. Programs may rely on the events in that case.
+        """
         self._by_member: dict[str, list[MemberEvent]] = {}
 
     def on_event(self, event: MemberEvent) -> None:

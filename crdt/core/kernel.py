@@ -33,7 +33,13 @@ interrupted too, the next change completes the pending change first.
 * `extra_contexts` has the contexts of the keys that are ahead of `context`. A fragment carries
   such a context as `KeyContext.beyond`.
 * A leaf *covers* the dots that enter the receiver's context together with the leaf: the dots of its
-  live writes, and the dead dots in `KeyContext.covered`.
+  live writes, and the dead dots in `KeyContext.covered`. A dot is *dead* if it has no live write.
+* A *fragment* is a delta or a full state: some leaves, and the sender's context (`known`).
+* A *base context* is a snapshot of the context that consecutive local updates share, so that a
+  write need not copy the context for its delta.
+* A *baseline* is a version vector that the contexts in a cluster share, and that a delta omits.
+* A *store* is the subclass that holds all named values of a cluster member. It fills in the empty
+  methods, and its node installs the callbacks that `__init__` sets to defaults.
 
 References: Almeida, Shoker, Baquero (2018), causal δ-CRDTs; Bieniusa et al. (2012), optimized
 OR-sets.
@@ -157,11 +163,15 @@ class Kernel:
         self.confirm_absence: Callable[[str | bytes], None] = lambda _: None
         """Called with a missing key before a default is written. A starting node raises."""
         self.lanes: LaneWriter | None = None
-        """In a cluster, the lane in which this replica increments counters."""
+        """In a cluster, the *lane* of this replica: its exclusive right to write one part of every
+        `PNCounter`. A lane passes from process to process, so that restarts add no parts.
+        """
         self.timed_names: dict[bytes, str] = {}
-        """In a cluster, the names that have a deadline or have just expired, by key prefix."""
+        """In a cluster, the names of the values that have a deadline, at which the whole value
+        expires, or that have just expired. The keys are the values' key prefixes.
+        """
         self.before_access: Callable[[str], None] = _ignore_name
-        """Hides a name in `timed_names` if its deadline has passed."""
+        """Hides the writes of a name in `timed_names` from readers if its deadline has passed."""
         self.before_write: Callable[[str], None] = _ignore_name
         """Called before the application updates a name in `timed_names`."""
         self.join_count = 0
@@ -451,7 +461,7 @@ class Kernel:
         return self.entries.get(key, ())
 
     def live_writes(self, key: bytes) -> Entry:
-        """Return the live writes of `key`. A store includes the writes that it hides."""
+        """Return the live writes of `key`. A store includes those hidden after a deadline."""
         return self.entries.get(key, ())
 
     def _set_writes(self, key: bytes, entry: Entry) -> None:

@@ -5,7 +5,12 @@ A restore therefore makes new writes: with `undelete` for the entries that have 
 the backup, and with `overwrite` for the entries that have changed.
 
 An *entry* is what a user would count. It is a single *leaf* of the store, such as a set element, or
-all leaves of a counter. A counter has one leaf for each writer, called a *part*.
+all leaves of a counter. A counter has one leaf for each writer, called a *part*. The keys of the
+parts share a prefix, the counter's *section*.
+
+Not every counter can return to its saved value. A grow-only counter cannot decrease. The value of a
+bounded counter is divided among the members as *rights*, and a member may decrement only by its own
+rights. `overwrite` never increments a bounded counter, because that would create new rights.
 """
 
 from __future__ import annotations
@@ -143,7 +148,7 @@ def plan_rewrite(
         return Rewrite(current)
     if kind is not PNCounter:
         return Rewrite(target, {key: target}, undeleted=int(current is None))
-    # The parts belong to the lanes that wrote them, so this member adds the difference instead.
+    # Only one process at a time may write a part, so this member adds the difference instead.
     if current is not None:
         return Rewrite(target, amount=target[0] - current[0])
     return Rewrite(target, amount=target[0], undeleted=1) if target[0] else Rewrite(None)

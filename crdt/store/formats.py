@@ -6,6 +6,10 @@ key-value records. There is one record for each leaf and each log entry, and a f
 A *leaf* is a key with its live writes, and a *fragment* is a set of leaves with a causal context. A
 *span* is a range of one replica's dots, and a dot is *dead* if it has no live write. A *baseline*
 is a shared version vector that contexts omit. An *extra context* has dots seen for one key alone.
+
+The *log* maps the dot of each recent update to its key, and a dot is *truncated* once it has left
+the log. A *batch* is a span whose updates readers see atomically. A *range record* saves an extra
+context that many leaves share, as they do after this store has adopted a key range from a member.
 """
 
 from __future__ import annotations
@@ -123,7 +127,10 @@ def parse_key(key: bytes) -> tuple[str, type[Replicated], bytes]:
 
 
 def counter_part(key: bytes) -> bytes:
-    """Return the name of the part at `key`, or b"" if `key` does not belong to a `PNCounter`."""
+    """Return the name of the part at `key`, or b"" if `key` does not belong to a `PNCounter`.
+
+    A *part* is the leaf that holds one writer's totals.
+    """
     *_, innermost = walk(key, TYPES)
     return key[innermost.end :] if innermost.kind is PNCounter else b""
 
@@ -173,7 +180,7 @@ RANGE_RECORD = b"r"
 BASELINE_RECORD = b"b"
 BASELINE_HASH_RECORD = b"m"
 EVICTED_RECORD = b"e"
-"""The dots of `TRUNCATED_RECORD` that may not be stable. Releases up to 0.5.0 ignore the record."""
+"""The truncated dots that some replicas may lack. Releases up to 0.5.0 ignore the record."""
 
 COMPACT_LEAF_TAG = b"\x04"
 """The first byte of a compact leaf record, which holds a single write. Such a leaf has no extra

@@ -2,7 +2,8 @@
 
 A *name* identifies a replicated value, and its *deadline* is a replicated write that says when the
 value expires. Only the writes made before that time expire. Another member may have extended the
-deadline concurrently, so those writes are merely hidden until the cutoff is *irrevocable*.
+deadline concurrently, so those writes are merely hidden from readers, which can be undone. They are
+removed only once the cutoff is *irrevocable*.
 
     State         Fields                        Meaning
     tentative     neither flag                  The deadline has passed on some member's clock.
@@ -37,7 +38,8 @@ class Cutoff(NamedTuple):
     """The writes that some member held when the deadline passed on its clock."""
     resumed: Bounds = MappingProxyType({})
     """The last expired write of each replica that has written after the deadline. This overrides
-    `held`, because a member with a slower clock may have received the later writes in time.
+    `held`, because a member with a slower clock may have received the later writes before its own
+    clock reached the deadline. A counter of 0 means that no write of the replica has expired.
     """
     is_confirmed: bool = False
     """Whether the deadline has certainly passed. All members then treat it as passed."""

@@ -1,8 +1,13 @@
 """Expires names as release 0.5 does, while a member of that release is expected.
 
-Such a member cannot hide an expired name, so no member does. The live member with the lowest name
-drops it once most clocks confirm the time, and the other members step in a few seconds later. The
-drop leaves a *marker*: a tombstone in an internal map, with the timestamp of the deadline that
+A *name* identifies a replicated value, and its *deadline* is a replicated write that says when the
+whole value expires. Normally, every member first only hides an expired value from readers, and
+lists the hidden writes in a replicated *cutoff*. A member of release 0.5 cannot do this, so no
+member does while such a member is running, or is down but still counts toward a majority.
+
+Instead, one member *drops* the name, which removes all its keys. The live member with the lowest
+member name does so once most clocks confirm the time, and the others step in a few seconds later.
+The drop leaves a *marker*: a tombstone in an internal map, with the timestamp of the deadline that
 expired. A member that receives the marker removes the *late writes*, which the drop has missed.
 
 A drop cannot be undone, so it waits whenever an extension of the deadline may still be on its way.
@@ -11,6 +16,9 @@ Each known deadline is in one of two places:
 
     _overdue   It arrived long after its time, or a marker may be in transit. It waits a fixed time.
     _queues    It waits until its time has certainly passed. The name is then dropped in slices.
+
+A *slice* is the limited number of keys that one timer callback handles. The store is *frozen* once
+a leaving member has made its last write. Deadlines are in cluster time, and `now` is monotonic.
 
 This module, `legacy_late_writes.py` and `ShortContexts.is_barrier` can go when protocol 5 is no
 longer supported.
@@ -63,7 +71,7 @@ this member then knows that it is behind, and keeps waiting.
 class KnownDeadline(NamedTuple):
     deadline: Write
     marker: int
-    """The timestamp of the name's marker when the deadline arrived."""
+    """The timestamp of the name's marker when the deadline arrived, or 0 if it had none."""
 
 
 class RemoteDrop(NamedTuple):
@@ -71,7 +79,7 @@ class RemoteDrop(NamedTuple):
 
     noticed_at: int
     due_at: int
-    """The time of the name's deadline."""
+    """The time of the name's deadline, or 0 if no drop has been noticed yet."""
 
 
 class MarkedDeadlines(Deadlines):
@@ -367,7 +375,8 @@ class LegacyExpiry:
         for at, name, proof in self._heads():
             deadline = self._known[name].deadline
             write = dot_of(deadline)
-            # `has_expired` reads the clock, which may reveal a step, so it must come first.
+            # `has_expired` reads the clock, and may notice that the clock has been set. It must
+            # therefore run before `correction`.
             has_expired = expiry.has_expired(at + takeover_delay, write)
             # This process set the deadline with a wrong clock, and is about to move it.
             if expiry.correction(write):

@@ -1,8 +1,20 @@
-"""What each other member is known to have.
+"""Tracks which updates each other member is known to have.
 
-Each listed member has at most one `MemberProgress`. Reports and acknowledgments advance it, and
-`ProgressTracker.forget` discards it when the member's process ends, because the next process may
-have lost data. The unfinished exchanges with that process, such as pulls, end at the same moment.
+Each member in the member table has at most one `MemberProgress`. The member's acknowledgments and
+its *reports*, which are the causal contexts that it sends, advance this record.
+`ProgressTracker.forget` discards the record when the member's process ends, because the next
+process may have lost data. The unfinished exchanges with that process, such as pulls, end too.
+
+The store keeps its recent updates in a log, and *truncates* the updates that the other members no
+longer need. A new member may still lack truncated updates, until it has compared all keys with
+another member (a *range sync*). Two rules allow for such a member:
+
+* A push normally has a *short context*, with only the dots that its own keys depend on. A member
+  may receive such a push only if it has `store.stable`, the updates that were truncated because all
+  known members had them. Otherwise it could keep a write whose removal the sender has forgotten.
+* A message lists the *batches* (atomic groups of writes) that it depends on, so that the receiver
+  never shows part of a batch. Truncated batches are normally omitted. They are *relisted* when a
+  member appears that has not reported yet.
 """
 
 from __future__ import annotations
@@ -40,7 +52,7 @@ class MemberProgress:
     """The part of `seen` that is on the member's disk. It is empty if the member has no disk."""
     has_disk: bool = False
     accepts_short_context: bool = False
-    """Whether the member is known to have every update that is no longer in the local log."""
+    """Whether the member is known to have `store.stable`. `ProgressTracker` caches this here."""
     _reached: CausalContext | None = None
     """The latest value of `reported` that the local context has covered."""
     _target: CausalContext | None = None
@@ -140,7 +152,10 @@ class ProgressTracker:
         return progress is not None and progress.has(updates, durability)
 
     def members_with(self, updates: CausalContext, durability: Durability) -> tuple[str, ...]:
-        """Return the other running full members that are known to have `updates`."""
+        """Return the other running members that are known to have `updates`.
+
+        The result omits observers, which are members on which no other member depends.
+        """
         others = self._membership.full_others()
         return tuple([each.name for each in others if self.has(each.name, updates, durability)])
 

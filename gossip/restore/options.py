@@ -1,4 +1,7 @@
-"""The options of a restore."""
+"""The options of a restore, which merges a backup into a running cluster.
+
+By default, a restore preserves the changes and deletions that were made after the backup.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,17 @@ class RestoreOptions:
     """The arguments of `Node.restore` that determine its effect."""
 
     only: frozenset[str] | None = None
+    """The names of the values to restore, or None for all."""
     undelete: bool = False
+    """Write the entries of the backup again that have since been deleted."""
     overwrite: bool = False
+    """Give the entries that still exist their saved value and expiry time again."""
     allow_removals: bool = False
+    """Let removals that were made in another cluster delete entries that this cluster wrote."""
     take_rights: bool = False
+    """Take over the rights to decrement bounded counters that no known member holds."""
     dry_run: bool = False
+    """Change nothing, and only report what the restore would do."""
     rate_counts: bool = False
     """Restore the counts of rate limiters even from another cluster's backup. Internal."""
 

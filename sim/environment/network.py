@@ -18,7 +18,9 @@ from coterie.sim.partitions import ActivePartition
 __all__ = ["Faults", "Network"]
 
 MAX_RECENT_DATAGRAMS = 32
-"""The number of recent datagrams, across all links, from which crosswiring takes its bytes."""
+"""The number of recent datagrams, across all links, that are kept for the fault `crosswire`. It
+replaces the contents of a datagram with those of a datagram from another link.
+"""
 
 ICMP_QUOTED_BYTES = 520
 """The number of bytes of a datagram that an ICMP error quotes, as on Linux with IPv4."""
@@ -38,8 +40,8 @@ class Network:
         self.cuts: dict[str, ActivePartition] = {}
         """The active cuts, by name."""
         self.is_intact = not (faults.can_corrupt or faults.replay)
-        """Whether members have had no reason to reject a datagram. Corruption, replays, lies and
-        keyring changes are such reasons.
+        """Whether members have had no reason to reject a datagram. Corruption and replays are such
+        reasons. The simulator also clears this flag when a member lies or the keyring changes.
         """
         self.has_link_overrides = False
         """Whether `set_link` has ever been called."""

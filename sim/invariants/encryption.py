@@ -1,4 +1,7 @@
-"""Checks that datagrams are encrypted, use unique nonces, and are rejected if modified."""
+"""Checks that datagrams are encrypted, use unique nonces, and are rejected if modified.
+
+The checker sees every datagram, so it also checks that an idle cluster sends only a few of them.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,11 @@ class EncryptionChecker:
         self._sent_in_window = 0
         self._previous_datagram = b""
         self.last_activity = 0
-        """The time of the latest activity that justifies more than idle traffic."""
+        """The time of the latest activity that justifies more than idle traffic.
+
+        The simulator sets this when a process starts or exits, and on every write, membership
+        event, user event, and action of an application or operator.
+        """
 
     def add_marker(self, value: object) -> None:
         """Remember a string written by an application, which must never appear on the wire."""
