@@ -1,8 +1,15 @@
 """Finds the addresses through which a node joins its cluster, and sends join requests to them.
 
 The addresses come from the setting `join` (the seeds), from `Node.join`, and from the node's
-siblings: the other processes of its local group. Siblings listen on arbitrary ports, so one of
-them also serves the group's well-known ports, to which other hosts send their join requests.
+*siblings*. These are the other processes of its *local group*, which consists of the processes of
+one application on one host.
+
+Siblings listen on arbitrary ports, so they also serve two *well-known ports*, to which other hosts
+send their join requests. The *application port* is derived from the cluster's name. The *default
+port* is the same for all clusters, so another cluster may have bound it. If the setting `ports`
+confines the node to a range, the first port of that range replaces both.
+
+An *observer*, such as a script, replicates data, but unlike a *full member*, it takes no work.
 """
 
 from __future__ import annotations

@@ -45,6 +45,9 @@ class MessageBuilder:
     """Reads the parts of one store, which must not have an open batch.
 
     Args:
+        kernel: Holds the live writes and the causal context. Its *extra contexts* have the dots
+            that were seen for a single key, and are not in the causal context yet.
+        removals: The writes that are sent with their key, but that readers must not see.
         leaf: Returns the writes and the context to send for a key and its dots.
     """
 

@@ -3,6 +3,10 @@
 Members that know each other use pairwise session keys (see `sessions.py`). The *join key*, which is
 derived from a cluster secret, encrypts only join requests and the start of a session.
 
+The *keyring* is a signed, versioned value that the members share. It lists the valid secrets and
+the known members. Version 0 has only the configured secret, and is never saved. A *closed* keyring
+admits only the members that it lists, because an expelled member may know its secrets.
+
 A removed secret remains usable for one day, but only for join requests from members the keyring
 lists. This lets a member that missed the change return.
 
@@ -81,7 +85,7 @@ class SecureChannel:
         self._former: list[SavedKeyring] = []
         """Saved keyrings that do not match the configured secret."""
         self.secret = secret
-        """The secret that was configured at startup."""
+        """The configured secret, unless `inherit` or `change_secret` has replaced it."""
         self.removed: dict[bytes, int] = {}
         """The removed secrets, each with the wall-clock time of its removal."""
         self._use(Keyring((secret,)))
@@ -105,7 +109,10 @@ class SecureChannel:
         return data
 
     def inherit(self, saved: bytes) -> bool:
-        """Switch to the current keyring in `saved` if it is newer, and return whether it was."""
+        """Switch to the current keyring in `saved` if it is newer, and return whether it was.
+
+        `saved` is the keyring record of a trusted process on this host, such as the parent process.
+        """
         for retired_at, ring, removed in _decode_saved(saved):
             if not retired_at and ring.version > self.ring.version:
                 self.removed = dict(removed)

@@ -1,8 +1,14 @@
 """Recognizes a call to `expire` that has lost a race against the previous deadline of its name.
 
-An application writes to a name, and calls `expire` if `ttl` returns None. With a threaded node, the
-name can expire between the write and `ttl`. The write has then expired with its deadline, so
-`expire` has nothing to do, and must not fail the application's request with a `KeyError`.
+A *name* identifies one replicated value, such as a counter. `Node.expire` gives a name a
+*deadline*, at which the whole value disappears, and `Node.ttl` returns the time that is left.
+`expire` normally raises `KeyError` if nothing is stored under the name.
+
+An application writes to a name, and calls `expire` if `ttl` returns None. If the node runs in its
+own thread, the name can expire between the write and `ttl`. The write has then expired with the
+previous deadline, so `expire` has nothing to do, and must not fail the application's request.
+
+Local updates are identified here by the counters of their dots.
 """
 
 from __future__ import annotations
@@ -32,7 +38,9 @@ class ExpiryRaces:
         self._expired: OrderedDict[str, tuple[int, range]] = OrderedDict()
         """When to forget each name, and the counters of the local updates under its deadline."""
         self.unscheduled: dict[str, range] = {}
-        """The expiries since the last step. A read can notice an expiry between two steps."""
+        """The expiries that `run_pending` has yet to move to `_expired`. An application's read can
+        notice an expiry outside the protocol's processing, so `on_expired` sets no timer.
+        """
         self._queried: set[str] = set()
         """The remembered names for which `ttl` has returned None."""
 

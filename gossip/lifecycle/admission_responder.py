@@ -6,6 +6,10 @@ A starting member asks the other members whether they list it as running. The re
 A responder that is itself still looking for the cluster (`SeedWait`) admits the requester *early*,
 which does not end the requester's own search. When the responder's wait ends, it *releases* these
 members by sending them a full admission.
+
+A *claim* is a signed SWIM statement about a member, and its *epoch* rises with every restart. A
+*seed* is a member whose address others are configured to join. A member becomes *ready* once it has
+been admitted and has caught up with the cluster's data.
 """
 
 from __future__ import annotations

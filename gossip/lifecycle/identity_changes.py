@@ -1,4 +1,15 @@
-"""Gives a running member a new name or a new key, after a name conflict or when it is a clone."""
+"""Gives a running member a new name or a new key, after a name conflict or when it is a clone.
+
+A member that chose its name automatically takes another name if a *rival* process has the same one.
+
+A *clone* is a process that runs from a copy of the data directory of another running member, the
+*original*. The copy includes the identity key, so the clone generates a new key. The clone also
+gives up the *rights* that came with the copy, which are the amounts by which a process may
+decrement bounded counters. Otherwise both processes could spend the same rights.
+
+A *claim* is a signed SWIM statement about a member. Its *epoch* rises with every restart, and a
+claim with a higher epoch supersedes the earlier claims about that member.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +56,10 @@ class IdentityChanges:
         rights: CounterRights,
         services: ServiceCatalog,
     ) -> None:
-        """Store the components. A clone takes `name`, or `hostname` if the original has `name`."""
+        """Store the components.
+
+        A clone derives its new name from `name`, or from `hostname` if the original has `name`.
+        """
         self._membership = shared.membership
         self._timers = shared.timers.scope(IdentityChanges)
         self._outbox = shared.outbox

@@ -102,7 +102,9 @@ class Limiter(LimiterBase):
     """
 
     _is_sliding = False
-    """Whether the caller also applies the previous window's count to the limit."""
+    """Whether the caller also applies the previous window's count to the limit, so that the node
+    must keep that count. `internal_api.as_sliding` sets this.
+    """
 
     # The `_predict_*` methods supply the result of a call that a signal handler makes while the
     # node is locked, and that therefore has to be deferred.
@@ -162,7 +164,7 @@ class Limiter(LimiterBase):
 
 @uninterrupted
 class ExactLimiterBase(LimiterBase):
-    """The parts of an exact limiter that all three node classes share."""
+    """The parts that the exact limiters for trio, asyncio and blocking code share."""
 
     def __init__(
         self, runtime: Callable[[], HandleRuntime], name: str, rate: int, per: float | timedelta

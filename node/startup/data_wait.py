@@ -2,6 +2,13 @@
 
 Without the wait, an application that reads right after the start would find every value empty.
 If the start gives up after `ready_timeout`, calls that act on a missing entry still fail.
+
+The start also waits briefly for a counter *lane*, which is the exclusive permission to write one
+subtotal of every counter. A new lane at every restart would make the counters grow, so the node
+first tries to take over the lane of an earlier process.
+
+An *observer*, such as a script, replicates the data but never reads `data_dir`. It gets the stored
+data only from a *full member*, which is any member that is not an observer.
 """
 
 from __future__ import annotations
@@ -97,11 +104,7 @@ class DataWait:
             )
 
     async def _wait_for_lane(self, peer: gossip.Peer) -> None:
-        """Delay startup briefly, so that the first increments continue an existing counter lane.
-
-        A lane is a writer's own part of a counter. A new lane at every restart would make the
-        counter grow, so the node first tries to take over the lane of an earlier process.
-        """
+        """Delay startup briefly, so that the first increments continue an existing counter lane."""
         with trio.move_on_after(LANE_TIMEOUT_NS / NS):
             while peer.is_awaiting_lane:
                 await self._node.driver.wait_for_datagrams(LANE_POLL_SECONDS)

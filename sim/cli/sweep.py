@@ -1,8 +1,9 @@
 """`coterie sim sweep`: runs random plans in parallel until one violates an invariant.
 
-Exit codes: 0 if every invariant held, 1 on a violation (after the last seed with `--keep-going`), 2
-for invalid arguments, 3 if the Dask cluster is unreachable. Ctrl-C stops the sweep and prints the
-results so far; the exit code is then 130 unless there was a violation.
+Exit codes: 0 if every invariant held, 1 on a violation (after the last seed with `--keep-going`) or
+if a worker process died, 2 for invalid arguments, 3 if the Dask cluster is unreachable. Ctrl-C
+stops the sweep and prints the results so far; the exit code is then 130 unless there was a
+violation.
 """
 
 from __future__ import annotations

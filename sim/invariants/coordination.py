@@ -39,6 +39,7 @@ class IssuedTerm(NamedTuple):
 
     term: Term
     claim: CausalContext
+    """A context with only the dot of that write. Unrelated to a SWIM claim about a member."""
 
 
 class CoordinationChecker:
@@ -51,7 +52,9 @@ class CoordinationChecker:
         self._entries: dict[ProcessId, Counter[tuple[str, str]]] = {}
         """For each process, the reference count of each of its (topic, entry) pairs."""
         self.candidacies: dict[tuple[int, int], dict[str, Candidacy]] = {}
-        """The candidacies, by `ProcessId` and election name."""
+        """The candidacies, by `ProcessId` and election name. The simulated application (`Handle`)
+        adds a candidacy when it campaigns.
+        """
         self._terms_by_election: dict[str, list[IssuedTerm]] = {}
 
     # Callbacks from the driver.

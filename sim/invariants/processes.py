@@ -2,7 +2,12 @@
 
 Times that end in `_at` are nanoseconds since the start of the run. A member *lists* another if it
 has it in its member table, and *follows* the clock of another while its own is outvoted. An *epoch*
-identifies one start of a member.
+identifies one start of a member. A member's *rights* are the amounts by which it may decrement
+bounded counters.
+
+The checkers read these records to decide whether a fault excuses a lost or late write. `Exemptions`
+updates the fields as the run proceeds, with two exceptions: `WrongClocks` writes the clock fields,
+and `Oracle` sets `is_cut_off`.
 """
 
 from __future__ import annotations
@@ -36,6 +41,7 @@ class Process:
     is_cut_off: bool = False
     """Whether the process is permanently partitioned from the members that are checked."""
     was_forced_out: bool = False
+    """Whether an operator has forced the member to leave, or has expelled it."""
 
     # Clocks.
     last_wall: int = 0
@@ -58,6 +64,7 @@ class Process:
 
     # Durability.
     next_in_directory: Process | None = None
+    """The next process that started from the same data directory, if any."""
     may_be_unsaved: bool = False
     """Whether the process has exited, and may not be recorded in any data directory."""
     has_unsaved_updates: bool = False

@@ -195,7 +195,7 @@ def wait_for_clock_readings(sim: Simulation, core: Collection[str], seconds: flo
         clock = peer.components.clock
         others = members - {peer.name}
         # A member whose clock has jumped or is wrong needs either the agreement of most members, or
-        # a reading from each of the others (`clock._others`).
+        # a reading from each of the others (`clock._sample.clocks`).
         is_affected = clock.step_count or sim._hosts[name].clocks.error
         while is_affected and not clock.is_confirmed and not others <= clock._sample.clocks.keys():
             if sim.now >= deadline:

@@ -1,5 +1,9 @@
 """Generators of the simpler plans that the shrinker tries.
 
+A *plan* describes a simulated run as data: the nodes "n0", "n1" and so on, the network-wide
+`faults`, and timed *steps*. A step performs the action named in `do` at the virtual time `at`.
+After the plan's `seconds`, some nodes are healed, and must converge within `settle` seconds.
+
 Each function takes a plan and yields valid candidates, smallest first. The caller checks whether a
 candidate still fails.
 """
@@ -127,8 +131,7 @@ def simpler_values(plan: Plan) -> Iterator[Plan]:
 def _shorter(plan: Plan) -> Iterator[Plan]:
     """Yield plans with less time between two steps or after the last step.
 
-    The settling time is unchanged, because a core that merely needs longer to converge has not
-    failed.
+    `plan.settle` is unchanged, because nodes that merely need longer to converge have not failed.
     """
     steps = tuple(plan.in_order())
     times = [0.0, *(step.at for step in steps), plan.seconds]
