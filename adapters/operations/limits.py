@@ -1,7 +1,15 @@
-"""Counts the hits of the `limits` storages with the node's rate limiters.
+"""Implements the storages for the `limits` package with the node's rate limiters.
 
-`kind` is "fixed" or "sliding", and keeps the counts of the two strategies apart. `seconds` is the
-length of a window. The node ranks keys by their `rate` when it cannot share all counts.
+These functions run next to the node, which is either in the application's process or in a separate
+agent process. `shared_node` starts that node if necessary, whereas `given_node` does not.
+
+A limit allows `rate` hits in a window of `seconds`. `kind` is "fixed" or "sliding", and keeps the
+counts of the two strategies apart. For both, each member decides locally from the counts that the
+members share, so the cluster can exceed a limit. If a node cannot share all counts, it ranks the
+keys by their `rate`, which is why even `count` takes that argument.
+
+An *exact* limit is never exceeded. Each member has a *quota*, which is a part of the rate, and
+contacts other members when it needs more.
 """
 
 from __future__ import annotations

@@ -43,7 +43,12 @@ REQUIRED_SCOPES = {
     "/grpc.health.v1.Health/Watch": RequiredScope("read", "*"),
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo": RequiredScope("read", "*"),
 }
-"""For each RPC, the required token scope and the request field to match against the prefix."""
+"""For each RPC, the scope that the client's token must have, and a field of the request.
+
+A token may be restricted to the names that start with a prefix, and every name in the field must
+then have that prefix. `*` means that the RPC reveals no names, so any prefix is allowed. An RPC
+without a field rejects all tokens that have a prefix.
+"""
 
 ALIASES = {
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": (

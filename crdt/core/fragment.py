@@ -3,7 +3,13 @@
 Fragments can be joined at any time, in any order, and any number of times. For each of its keys, a
 fragment carries everything the sender knew about the key: the live writes and the causal context,
 which is the set of dots seen for the key. A dot that is in the context but has no live write is
-*dead*: its write was overwritten or removed.
+*dead*: its write was overwritten or removed. A `Span` is a run of consecutive dots of one replica.
+
+A receiver must not add the whole context of a partial state to its own context. Suppose that A
+writes `x` and then `y`, and that the fragment for `y` arrives first. Its context includes the dot
+of `x`. If the receiver added that dot, it would take the write to `x` for dead when it arrives. The
+receiver therefore adds only the *covered* dots, which belong to the keys in the fragment, and
+remembers the remaining dots for those keys alone.
 """
 
 from __future__ import annotations
@@ -38,7 +44,9 @@ Entry = tuple[Write, ...]
 """The live writes of one key, greatest first. Multiple writes were made concurrently."""
 
 TOMBSTONE_TYPES = (ExtType, tuple)
-"""The payload types of deletes, counter parts and writes with a TTL, but of no plain value."""
+"""The payload types of deletes, counter parts (the totals of one writer) and writes with a TTL, but
+of no plain value.
+"""
 
 EMPTY_CONTEXT = CausalContext()
 """The shared empty context. Must not be mutated."""
@@ -67,8 +75,8 @@ class Fragment(NamedTuple):
     complete: bool = False
     """Whether this is a full state, in which a key absent from `entries` has no live writes."""
     batches: Sequence[Span] = ()
-    """Batches that the receiver must have in full once it has joined this fragment; see `batch.py`.
-    A span of a single dot stands for all dots of its replica up to that dot.
+    """The batches (atomic groups of updates) that the receiver must have in full once it has joined
+    this fragment. A span of a single dot stands for all dots of its replica up to that dot.
     """
     is_exhaustive: bool = False
     """Whether the fragment covers every dot in `known` that belongs to one of its keys and that the
@@ -115,7 +123,7 @@ LocalUpdate = tuple[Entry, int, BaseContext, Entry]
 """What is needed to build the delta of a local update: the key's new live writes, the update's
 counter, the previous causal context, and the writes that the update replaced. The replaced writes
 may be omitted if the context contains them. On a node it may not, because the context excludes the
-baseline.
+*baseline*: a set of old dots that the members share, so that contexts need not repeat them.
 """
 
 
@@ -266,7 +274,10 @@ def union(*contexts: CausalContext) -> CausalContext:
 
 
 def with_scoped_replicas(fragment: Fragment, section: bytes) -> Fragment:
-    """Return `fragment` with its replica names made unique to one `section` of the kernel.
+    """Return `fragment` with its replica names made unique to the key prefix `section`.
+
+    A nested value that is exported on its own carries the context of its whole container. Under the
+    original names, a join with a sibling value would treat the sibling's writes as removed.
 
     The order of the names is preserved, because it breaks ties between equal timestamps.
     """

@@ -1,9 +1,20 @@
 """Derives when a name last expired, from its deadlines and cutoffs. Reads no store and no clock.
 
-A *deadline* is a `Write` whose payload is a time in milliseconds. Members may set or cancel it
-concurrently, and the latest write is in force. A *cutoff* records which writes to the name expire
-with one deadline, and is identified by that time. It *applies* if its writes count as expired, and
-is *confirmed* once its time has certainly passed. `write[STAMP]` says when a write was made, in ns.
+A *name* identifies a replicated value. Its *deadline* is a `Write` whose payload is the time, in
+milliseconds, at which the value expires. `write[STAMP]` says when a write was made, in nanoseconds.
+Members may set or cancel the deadline concurrently, and the latest write is in force.
+
+Suppose that A extends a deadline while B is cut off. If B deleted the value at the old deadline, it
+would destroy data that A has rightly kept. B therefore only *hides* the value's writes from
+readers, and lists them in a replicated *cutoff*, which is identified by the deadline's time. The
+writes are removed later, once no extension can arrive. A cutoff:
+
+* *applies* if its writes count as expired.
+* is *unpublished* until the member that created it has written it to the store.
+* is *confirmed* once its time has certainly passed, so that it is too late for a new extension.
+* is *final* once it replaces its deadline, because the name is in use again or no extension came.
+
+Release 0.5 cannot hide writes. It *drops* (deletes) the name together with its deadline instead.
 
 Each row of this table is one stage of `derive_state`:
 
@@ -13,7 +24,7 @@ Each row of this table is one stage of `derive_state`:
     has passed.                                           the deadline was extended in time.
     A member of release 0.5 has dropped the name.         The name expired at that deadline.
     An unpublished cutoff is later than all the above.    The cutoff is wrong, and is discarded.
-    The conclusions are the same as before.               Waits that have begun continue.
+    The conclusions are the same as before.               `hides_arrivals` and `barrier` are kept.
 """
 
 from __future__ import annotations
@@ -36,7 +47,9 @@ class ExpiredName:
 
     deadlines_leaf: Entry = ()
     cutoffs_leaf: Entry = ()
-    """The raw store entries from which the other fields were derived."""
+    """The concurrent writes, latest first, of the two store keys that hold the name's deadlines
+    and cutoffs. The other fields were derived from these writes.
+    """
     unpublished: list[Cutoff] = field(default_factory=list)
     """What this member has yet to add to the stored cutoffs."""
     cutoffs: Cutoffs = field(default_factory=dict)
@@ -46,9 +59,15 @@ class ExpiredName:
     remaining: Entry = ()
     """The deadlines and cancellations that have not expired, latest first."""
     hides_arrivals: bool = False
-    """Whether all writes of other replicas are hidden, because their cutoffs may be late."""
+    """Whether all writes of other replicas are hidden. Shortly after the deadline, an arriving
+    write was probably made before the deadline, and its cutoff may still be on the way.
+    `expired_names.py` sets this field.
+    """
     barrier: CausalContext | None = None
-    """The updates that all members need before the removal continues. New cutoffs reset it."""
+    """The updates that all members must have before the next step in removing the expired writes,
+    or None if no such wait has begun. `removal_steps.py` sets this field. A change of the cutoffs
+    resets it, because the members must receive that change too.
+    """
 
     @property
     def latest(self) -> Cutoff | None:

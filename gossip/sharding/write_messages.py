@@ -2,8 +2,16 @@
 
 The *originator* sends a `WriteRequest` to one member, the *executor*. That member applies it, and
 sends a `ReplicateRequest` to the other replicas, such as the *holders* that are assigned the shard.
-A *dot* is the ID of a write, and a *leaf* is one key with its concurrent writes. A value is
-*parked* if the executor keeps it for a retry.
+A *dot* is the ID of a write, and a *leaf* is one key with its concurrent writes.
+
+The originator chooses the write's timestamp. If the key has a later write, or the timestamp is so
+old that the request may be a delayed copy, the write is *superseded*: the originator must retry
+with a later timestamp. The executor may *park* (keep) a large value, so that the retry can omit it.
+
+An *atomic operation*, such as an increment, depends on the current value, so a retry must not apply
+it again. A record of the operation is therefore replicated with its write. An entry can also reach
+a member without that record, so the request has a *fence*, below which no attempt has written. An
+executor that lacks the record of any write since the fence responds with `UNCERTAIN`.
 """
 
 from __future__ import annotations
@@ -23,7 +31,8 @@ from .shard_numbers import check_shard_id
 # The response to a write starts with one of these outcomes.
 STORED = 1
 """Followed by the write's dot (a writer and a counter), the result of an atomic operation, and
-optionally the time for which the originator should wait for lagging replicas.
+optionally the time for which the originator should wait for replicas that serve reads but have not
+confirmed the write yet.
 """
 SUPERSEDED = 2
 """Followed by the timestamp for a retry to exceed, and optionally whether the value is parked."""
@@ -44,7 +53,7 @@ class WriteRequest(NamedTuple):
     shard: int
     key: bytes
     value: bytes | None
-    """The encoded value, b"" for a delete, or None to reuse the value of an earlier attempt."""
+    """The encoded value, b"" for a delete, or None to use the parked value."""
     expires_at: int
     """The expiry time by the originator's clock, in tenths of a second, or 0 for no TTL."""
     stamp: int

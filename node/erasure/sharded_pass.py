@@ -1,7 +1,15 @@
-"""Each member's part of one *pass*: a query that removes the selected entries of sharded maps.
+"""Each member's part in erasing entries of sharded maps.
 
-Shards store only a hash of each map's name, so a member turns the target into *selectors*, which
-match the stored keys. `sharded.py` repeats the pass until no member finds anything.
+An *erasure* removes data without leaving tombstones, which would still contain the keys. Its
+*target* is a map's name or a prefix of names, and optionally one key. In a *pass*, the erasing
+member sends a query, and every member removes the target from its shard replicas and responds with
+a `PassReport`. An entry that is in transit between two members can escape a pass, so `sharded.py`
+repeats the pass until no member finds anything. The query gives the latest timestamp to erase, so
+the passes end even while the application keeps writing.
+
+Shards store only a hash of each map's name, as a prefix of the keys, so a member turns the target
+into *selectors*, which match the stored keys. The names are replicated separately. A map is
+*unnamed* while this member does not know its name, and a prefix of names cannot select it then.
 """
 
 from __future__ import annotations
@@ -34,7 +42,7 @@ class PassReport(NamedTuple):
 
     erased_keys: int
     latest: int
-    """The latest timestamp among the erased writes."""
+    """The latest timestamp among the erased writes, or 0 if there are none."""
     selectors_hash: bytes
     """Differs between members while the name of a selected map has not reached all of them."""
     has_unnamed: bool

@@ -9,8 +9,13 @@ raised a total from 5 to 6, one increment would be lost. Three rules prevent thi
 2. The owner has seen all earlier increments in the lane.
 3. The key of a completely reset part is never used again.
 
+A *reset* records a part's current totals, so that only later increments count. A completely reset
+part remains as a tombstone, which is *stable* once all members have it. *Erasure* removes every
+trace of a counter, and *archiving* frees the tombstones of a lane that has lost its owner. Both
+keep the removed totals in an internal map, in case the owner returns with a later version.
+
 Breaking a rule changes the value of a counter only in rare histories. This checker detects the
-first write that breaks a rule, so a sweep finds the bug much sooner.
+first write that breaks a rule, so random simulations find the bug much sooner.
 """
 
 from __future__ import annotations
@@ -48,7 +53,9 @@ class LanesChecker:
         self._exemptions = exemptions
         self._report = report
         self.is_purging = False
-        """Whether `erase` is removing stable tombstones, which it does in every lane."""
+        """Whether an erasure is removing stable tombstones, which it does in every lane. `purge` in
+        `sim/maintenance.py` sets this flag.
+        """
         self._latest_increments: dict[str, Origin] = {}
         self._totals: dict[bytes, Totals] = {}
         """The totals of each part, as last written."""
