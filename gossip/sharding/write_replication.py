@@ -37,6 +37,11 @@ from .write_messages import STORED, WriteRequest, parse_confirmation, parse_writ
 COMPLETE_REPLICA_HEDGES = 8
 """For how many hedge delays an otherwise confirmed write waits for a complete replica."""
 
+ACK_MARGIN_NS = 3 * MIN_HEDGE_DELAY_NS
+"""How long before its deadline a write stops waiting for a complete replica, so that the
+acknowledgment still reaches the originator in time.
+"""
+
 MAX_LAG_WAIT_NS = 3 * SECOND
 """How long a write waits for lagging replicas after enough members have confirmed it."""
 
@@ -57,7 +62,7 @@ class ReplicationJob:
 
     The job hedges until `required_acks` members have confirmed, and briefly longer if none of them
     has a complete replica. It then responds to the originator, and retransmits to the remaining
-    `targets` until `lag_deadline`.
+    `targets` until `lag_deadline`. The job is the key of one timer, which serves both phases.
     """
 
     request: WriteRequest
@@ -65,12 +70,14 @@ class ReplicationJob:
     leaf: bytes
     """The encoded entry, as it is sent to the other members."""
     applied: AppliedOperation | None
-    """The record of the write if it is an atomic operation."""
+    """For an atomic operation, such as an increment, the record that makes a retry harmless."""
     origin: Originator
     targets: list[str]
     """The other complete replicas, and the other holders, which can become complete at any time."""
     has_responded: bool = False
-    """Whether the originator has its response. Requests in flight continue regardless."""
+    """Whether the originator was sent an acknowledgment, or was asked to retry with a later
+    timestamp. Requests in flight continue regardless.
+    """
     confirmed: set[str] = field(default_factory=set)
     attempts: dict[str, Attempt] = field(default_factory=dict)
     """The latest request to each member that was sent the write."""
@@ -206,9 +213,12 @@ class WriteReplicator:
             return
         deadline = job.origin.deadline
         job.lag_deadline = job.lag_deadline or min(now + MAX_LAG_WAIT_NS, deadline)
-        # The acknowledgment must still reach the originator in time after the next hedge.
-        has_time = now + 3 * MIN_HEDGE_DELAY_NS < deadline
-        if has_time and job.hedges < COMPLETE_REPLICA_HEDGES and self._awaits_complete_replica(job):
+        wait_until = deadline - ACK_MARGIN_NS
+        may_wait = now < wait_until and job.hedges < COMPLETE_REPLICA_HEDGES
+        if may_wait and self._awaits_complete_replica(job):
+            # The next hedge checks again. On a slow link, it may be due too late or not at all.
+            if (self._timers.deadline(job) or deadline) > wait_until:
+                self._timers.set(job, wait_until, partial(self._hedge, job))
             return
         job.has_responded = True
         self._timers.stop(job)
