@@ -1,4 +1,4 @@
-"""Errors must be picklable, so that a worker process can pass them to its parent."""
+"""Errors keep their details when they leave a nursery, or are pickled for a parent process."""
 
 import copy
 import pickle
@@ -35,3 +35,12 @@ def test_error_survives_pickling_and_copying(error):
         assert str(other) == str(error)
         assert other.args == error.args
         assert vars(other) == vars(error)
+
+
+def test_error_that_is_unwrapped_from_a_group_keeps_its_cause():
+    error = errors.StartError("cannot open the data directory")
+    error.__cause__ = cause = PermissionError()
+    with pytest.raises(errors.StartError) as caught, errors.unwrap_single_exception():
+        raise ExceptionGroup("from a nursery", [error])
+    assert caught.value is error
+    assert error.__cause__ is cause
