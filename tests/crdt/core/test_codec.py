@@ -71,6 +71,7 @@ def assert_rejected_or_valid(subject: Subject, data: bytes) -> None:
         assert subject.type.from_bytes(x.to_bytes(), "z") == x
 
 
+@pytest.mark.slow
 @every_type
 @given(st.data())
 def test_mutated_bytes_decode_or_raise_crdt_error(subject: Subject, data: st.DataObject) -> None:
@@ -95,6 +96,7 @@ key_context_columns = st.lists(
 )
 
 
+@pytest.mark.slow
 @every_type
 @given(
     st.tuples(

@@ -78,6 +78,7 @@ def test_equal_states_encode_equally_regardless_of_merge_order() -> None:
     assert forward.to_bytes() == backward.to_bytes()
 
 
+@pytest.mark.slow
 @every_type
 @given(st.data(), st.integers(0, 2**32))
 def test_encoding_does_not_depend_on_insertion_order(

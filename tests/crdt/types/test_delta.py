@@ -17,6 +17,7 @@ from tests.crdt.laws import SUBJECTS, Subject
 every_type = pytest.mark.parametrize("subject", SUBJECTS, ids=repr)
 
 
+@pytest.mark.slow
 @every_type
 @given(st.data())
 def test_delta_encodes_like_its_fragment(subject: Subject, data: st.DataObject) -> None:

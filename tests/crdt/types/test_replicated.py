@@ -83,6 +83,7 @@ def test_merge_is_commutative_associative_and_idempotent(
         assert_same(joined(p, x), joined(x, p))
 
 
+@pytest.mark.slow
 @every_type
 @given(st.data())
 def test_merging_a_joined_delta_equals_merging_its_operands(
@@ -102,6 +103,7 @@ def test_merging_a_joined_delta_equals_merging_its_operands(
     assert p.join(q).join(p) == p.join(q)
 
 
+@pytest.mark.slow
 @every_type
 @given(st.data())
 def test_merge_returns_whether_anything_changed(subject: Subject, data: st.DataObject) -> None:
@@ -155,6 +157,7 @@ def test_deltas_alone_converge_in_any_order(subject: Subject, data: st.DataObjec
     assert_same(late, group.values["a"])
 
 
+@pytest.mark.slow
 @every_type
 @given(st.data())
 def test_full_state_merge_recovers_from_lost_deltas(subject: Subject, data: st.DataObject) -> None:
@@ -169,6 +172,7 @@ def test_full_state_merge_recovers_from_lost_deltas(subject: Subject, data: st.D
     assert_same(late, group.values["a"])
 
 
+@pytest.mark.slow
 @every_type
 @given(st.data())
 def test_deserialized_copy_is_equal_and_can_be_updated(
@@ -188,6 +192,7 @@ def test_deserialized_copy_is_equal_and_can_be_updated(
     assert_same(copy, x)
 
 
+@pytest.mark.slow
 @every_type
 @given(st.data())
 def test_fork_is_independent(subject: Subject, data: st.DataObject) -> None:
