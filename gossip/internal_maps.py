@@ -26,6 +26,7 @@ NO_WRITES = Writes()
 
 
 def _value_of(payload: Any) -> Value:
+    """Return the value of a write without its expiry time, as a copy that may be modified."""
     return value_of(payload) if is_expiring(payload) else detached(payload)
 
 
@@ -61,7 +62,8 @@ class InternalMap(LWWMap):
         """Return whether this member has everything the writers of an entry had seen.
 
         The map must have been opened with `is_barrier`, which sends each writer's full causal
-        context along with its entries.
+        context along with its entries. The store keeps that context as the key's *extra context*
+        until the store's own context covers it.
         """
         return self._kernel.context.covers(self._kernel.extra_context_of(self.store_key(key)))
 
@@ -75,7 +77,7 @@ class InternalMap(LWWMap):
     def expiring_dots(self, key: str | bytes) -> Writes:
         """Return the dots of the writes to `key` that have an expiry time."""
         entry = self._entry(encode_key(key))
-        if entry is None:
+        if not entry:
             return NO_WRITES
         return frozenset(
             (replica, number) for _, replica, number, payload in entry if is_expiring(payload)
@@ -87,7 +89,8 @@ class InternalMaps:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._changed: dict[bytes, KeyCallback] = {}
+        self._callbacks: dict[bytes, KeyCallback] = {}
+        """The callback of each open map, by the map's key prefix."""
         self.is_leaving = False
         """Whether this member is leaving, which stops background writes."""
 
@@ -115,7 +118,7 @@ class InternalMaps:
         `is_limited`, the store's write limits apply to the map.
         """
         prefix = section(b"", INTERNAL + name, LWWMap)
-        self._changed[prefix] = on_changed
+        self._callbacks[prefix] = on_changed
         if is_limited:
             self._store.limit_internal_value(prefix)
         if is_barrier:
@@ -127,8 +130,8 @@ class InternalMaps:
         keys = self._store.queues.changed_internal_keys
         while keys:
             key = next(reversed(keys))
-            prefix = parse_key(key)[2]
-            if prefix in self._changed:
-                self._changed[prefix](decode_key(key[len(prefix) :]))
+            _, _, prefix = parse_key(key)
+            if prefix in self._callbacks:
+                self._callbacks[prefix](decode_key(key[len(prefix) :]))
             # Remove the key last, so an interrupt cannot lose the notification.
             keys.pop(key, None)

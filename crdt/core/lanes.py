@@ -30,7 +30,12 @@ COUNTER_KIND = b"\x02"
 
 
 class LaneWriter:
-    """The lane in which one replica increments counters and writes to shards."""
+    """The lane in which one replica increments counters and writes to shards.
+
+    This is the interface between the store and `coterie.gossip.counters`, which chooses `lane` and
+    maintains the records of erased and archived parts. The store adds to `tombstones` and
+    `unchecked_parts`, which that package takes as work queues.
+    """
 
     def __init__(self, replica: str) -> None:
         self._replica = replica

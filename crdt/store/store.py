@@ -311,6 +311,14 @@ class Store(Kernel):
         self.before_access, self.before_write = before_access, before_write
         self._before_merge = before_merge
 
+    def watch_name(self, prefix: bytes, name: str) -> None:
+        """Add `name`, whose keys start with `prefix`, to `timed_names`."""
+        self.timed_names[prefix] = name
+
+    def unwatch_name(self, prefix: bytes) -> None:
+        """Remove the name whose keys start with `prefix` from `timed_names`, if it is there."""
+        self.timed_names.pop(prefix, None)
+
     def enable_lanes(self) -> LaneWriter:
         """Make counters use *lanes*, so that a new process can continue the parts of an old one."""
         self.lanes = LaneWriter(self.replica)

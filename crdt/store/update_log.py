@@ -17,14 +17,10 @@ from __future__ import annotations
 from collections import deque
 
 from coterie.crdt.core.context import CausalContext, Dot
-from coterie.crdt.core.fragment import (
-    union,
-)
+from coterie.crdt.core.fragment import union
 from coterie.crdt.core.kernel import Change, Kernel
 
-from .batch import (
-    BatchIndex,
-)
+from .batch import BatchIndex
 from .compaction import CompactedLog
 from .evicted_log import EvictedLog, LogEntry
 from .queues import WorkQueues
@@ -78,6 +74,10 @@ class UpdateLog:
             self.keys.pop(replica, None)
         self.truncated.add_span(replica, low, high)
         return removed
+
+    def clear_history(self) -> None:
+        """Forget the truncated log entries, because their keys may name erased data."""
+        self.history.clear()
 
     def stable_dots(self) -> CausalContext:
         """Return a copy of the truncated dots, without the compacted and the evicted dots."""

@@ -63,7 +63,7 @@ class CutoffWriter:
             if at is not None:
                 # Register the deadline directly, which saves a refresh.
                 if name not in self._names.upcoming:
-                    self._store.timed_names[data_prefix(name)] = name
+                    self._store.watch_name(data_prefix(name), name)
                 self._names.upcoming[name] = written
                 return
         else:

@@ -84,7 +84,7 @@ class ExpiredNames:
         cutoffs = self._deadlines.cutoffs(name)
         if deadline is not None and _was_saved_before(deadline, cutoffs, saved_at):
             self.upcoming[name] = (deadline,)
-            self._store.timed_names[data_prefix(name)] = name
+            self._store.watch_name(data_prefix(name), name)
         if cutoffs:
             self.refresh(name)
 
@@ -177,9 +177,9 @@ class ExpiredNames:
             self.upcoming.pop(name, None)
         # The store reports accesses and merges only for the names that are registered with it.
         if upcoming or name in self.expired or prefix in self._hidden.names:
-            self._store.timed_names[prefix] = name
+            self._store.watch_name(prefix, name)
         else:
-            self._store.timed_names.pop(prefix, None)
+            self._store.unwatch_name(prefix)
 
     def _dropped_by_old_member(self, name: str, deadlines: Entry) -> list[Cutoff]:
         """Return the passed cutoffs whose name release 0.5 has dropped, and mark them irrevocable.

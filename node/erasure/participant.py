@@ -91,7 +91,7 @@ class LocalErasure:
         store, (name, key, is_prefix) = self._peer.store, self._target
         if has_tombstones:
             self._apply(remove_hidden_values, store, name, key, prefix=is_prefix)
-        store.update_log.history.clear()
+        store.update_log.clear_history()
         store.short_contexts.clear_collected()
         clear_decoder_caches()
         store.expiries.compact()
