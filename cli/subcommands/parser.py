@@ -218,7 +218,8 @@ def skip_global_options(arguments: Sequence[str]) -> Iterator[str]:
 def build_parser(subcommand: str) -> RootParser:
     """Build a parser for `subcommand`, importing only the modules that it needs.
 
-    If `subcommand` is unknown, the parser lists all subcommands, but plugins are still not loaded.
+    If `subcommand` is not built in, the parser lists all subcommands. It then loads only the plugin
+    that provides `subcommand`, if there is one.
     """
     description = WELCOME.partition("\n")[0]
     root = RootParser(

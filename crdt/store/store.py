@@ -31,10 +31,27 @@ store therefore retains a removal while its dot is in the log, and merges and se
 only the dots beyond its baseline, so it does not grow with every past replica.
 
 **Garbage collection.** An update is *stable* once every replica has committed it and this replica
-has all concurrent updates. Its log entry, and any tombstone that it left, can then be dropped.
+has all concurrent updates. Its log entry, and any tombstone that it left, can then be dropped. Some
+dots are missing from the log although they are not stable: *evicted* dots, when a slow peer has
+made the log too long, and *compacted* dots, which arrived without their keys because later updates
+had overwritten them.
+
+**Batches.** A *batch* is a span of dots that every replica must merge as a whole. A later write to
+one of its keys may reveal the batch's effect, so a message lists the batches that it *depends* on,
+and a replica that would be left with part of one rejects the message (`batch.py`).
+
+**What readers do not see.** A key is *invisible* if it holds nothing to read, for example only the
+tombstone of a delete. Two kinds of expiry also *hide* writes, which still replicate and can return:
+
+* A write with a TTL is marked as expired, and stays in `entries`. Its key is *overdue* from the
+  expiry time until the node has got around to marking it.
+* When the deadline of a whole name passes (`Node.expire`), `hidden` moves the name's writes from
+  `entries` to `removals`, where no reader looks.
 
 **Ownership.** `Store` applies changes, and reports each change to its parts, which the constructor
-lists. Code outside `crdt` may read the store and empty its queues, but assigns no attribute.
+lists. Some parts have an inbox for these reports, such as `hashes.changed` and the `queues`: the
+store adds keys, and whoever does the work removes them. Code outside `crdt` may read the store and
+empty its queues, but assigns no attribute.
 """
 
 from __future__ import annotations
@@ -288,7 +305,7 @@ class Store(Kernel):
             on_change: Called with each key that a local update, a merge or an expiry has changed.
             check_reader: Called before a read of the key index. It may raise to reject a thread.
             confirm_absence: Called with a missing key before `setdefault` writes. It may raise.
-            replica_of: Returns the replica of a member, for a transfer of a counter's rights.
+            replica_of: Returns the replica ID for a member's name, for `BoundedCounter.transfer`.
             frozen_error: Builds the exception for a write after `freeze`, from its message.
         """
         self.on_write = on_write or self.on_write
@@ -651,6 +668,7 @@ class Store(Kernel):
         extra = self.extra_contexts.get(key)
         if not spans and not extra:
             return entry, NO_KEY_CONTEXT
+        # The receiver must also add the dots whose writes have been replaced or removed since.
         dead_dots = tuple(CausalContext(spans).beyond(dots(entry))) if spans else ()
         return entry, KeyContext(dead_dots, self._beyond_context(extra) if extra else EMPTY_CONTEXT)
 
@@ -748,9 +766,9 @@ class Store(Kernel):
 
     @property
     def stable(self) -> CausalContext:
-        """A copy of the truncated dots, except the compacted and the evicted ones.
+        """A copy of the dots that have left the log, except the compacted and the evicted ones.
 
-        All known replicas have these dots, unless the dots arrived in a recent range sync.
+        These dots are stable, unless they arrived in a recent range sync, which logs nothing.
         """
         return self.update_log.stable_dots()
 
@@ -758,7 +776,7 @@ class Store(Kernel):
         """Truncate one slice of the log, collect its tombstones, and return whether more remain.
 
         Args:
-            stable: A causally stable context: every replica has seen these updates, and this
+            stable: A causally stable context: every replica has committed these updates, and this
                 replica has seen all updates that are concurrent with them.
         """
         if self.open_batch is not None:
@@ -817,7 +835,8 @@ class Store(Kernel):
             key: The key to clean up.
             include_unstable: Also drop writes that some replica may not have seen. Such a replica
                 would treat them as removed, even if they have not expired by its own clock.
-            confirmed_ns: The latest confirmed time. Writes that expire later are kept.
+            confirmed_ns: A time that the node knows to have passed, even if the local clock is
+                wrong. Writes that expire later are kept.
             exempt: The dots of writes that must be kept regardless.
         """
         return self.collector.drop_expired(key, include_unstable, confirmed_ns, exempt)
@@ -842,11 +861,13 @@ class Store(Kernel):
         self.expiries.update(leaves, emptied)
         self.hashes.changed[key] = None
         if shown:
-            # The checks that follow a merge have skipped the writes while they were hidden.
+            # Revealed writes count as a merge. Counters then recompute what they have cached, and
+            # the checks that follow a merge see the writes that they skipped while hidden.
             self.join_count += 1
             self.queues.add_merged(leaves)
             if self.lanes is not None:
                 self.lanes.on_keys_changed(leaves)
+        # While a change is being applied, its own `_notify` reports the key afterwards.
         if self._pending_change is None:
             self.on_change(key)
 
@@ -855,6 +876,9 @@ class Store(Kernel):
 
         `removal.resets` has the tombstones for counter parts, and `removal.keys` has all other
         keys. `removal.kept` maps every key of both lists to the writes that stay.
+
+        An ordinary local change replaces all writes of its keys. This method therefore records the
+        dots itself, adds the kept writes to the change, and passes the result to the kernel.
         """
         self._check_writable()
         self.complete_pending_change()
@@ -932,7 +956,9 @@ class Store(Kernel):
     # `StoreRecords` encodes leaves through this method, so tests can replace it to plant defects.
     _leaf_record = leaf_record
 
-    # Extensions of the kernel's atomic changes. `_commit` calls `_apply` and then `_notify`, and
+    # Extensions of the kernel's atomic changes. A `Change` has the new state of some keys, in
+    # `leaves`, `removed_keys` and `removals`, and the dots to log for each key, in `new_dots`.
+    # `_commit` keeps the change in `_pending_change` while it calls `_apply` and then `_notify`. It
     # repeats both after an exception, so each of their steps must be idempotent.
 
     def check_writes(self, writes: Sequence[NewWrite]) -> None:

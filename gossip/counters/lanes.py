@@ -10,6 +10,9 @@ B therefore continues A's parts only if A hands them over, and once B has everyt
 What A hands over is a *lane*: the exclusive right to write one part in every counter. If A crashes,
 B starts a new lane, which costs space but loses no increment.
 
+Resetting a counter leaves each part as a tombstone, which records the totals that were reset. A
+part is *completely reset* if it has no later increment.
+
 Counters are exact as long as no lane has two owners, and each owner has seen all increments in its
 lane. The following rules ensure this without a timeout, a failure detector or an operator:
 
@@ -26,14 +29,17 @@ lane. The following rules ensure this without a timeout, a failure detector or a
    the record. If two claims compete, each acceptor persists one of them first, so a single acceptor
    that was never cloned is enough to prevent two owners.
 
-The records are multi-value registers in an internal map, and are never deleted. A record with
-concurrent versions has no owner. A handoff also passes on the ID under which the owner wrote to
-sharded maps (`coterie.crdt.core.shard_writer`).
+The records are entries of an internal map, and are never deleted. This module reads all concurrent
+versions of a record, and a record with several has no owner. Each version travels with its writer's
+full causal context, which tells a recipient when it has caught up. A handoff also passes on the ID
+under which the owner wrote to sharded maps (`coterie.crdt.core.shard_writer`).
 
 Everything else is policy, and affects only space. A starting process requests a lane from the
 *keeper* of a lane that appears to be available. The keeper is the member that inherited the lane,
 or the first acceptor of a parked lane. Only the keeper claims a parked lane, so claims rarely
 compete.
+
+The type `Claim` is SWIM's record of a member, and has nothing to do with the claim of a lane.
 """
 
 from __future__ import annotations
@@ -162,7 +168,7 @@ class Lanes:
 
     @property
     def is_in_use(self) -> bool:
-        """Whether any lane was ever handed off in this cluster."""
+        """Whether this cluster has a lane that was handed off or parked."""
         return bool(self._records)
 
     @property
@@ -284,6 +290,7 @@ class Lanes:
             # A lane without a record belongs to its creator, after which it is named.
             return lane.startswith(running) and not self._map.versions(lane)
 
+        # The lane "" stands for the parts of releases that had no lanes.
         return [lane for lane in self.writer.tombstones if lane and not has_owner(lane)]
 
     def _collect_tombstones(self, now: int) -> None:

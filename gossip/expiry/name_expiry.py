@@ -1,8 +1,14 @@
 """Decides when a member looks at each name that has a deadline (`Node.expire`).
 
-Every member hides a name at its deadline: from a timer, or earlier if the application uses the name
-first. To *refresh* a name is to decide again which of its writes are hidden. The member lists these
-writes in a *cutoff*, and *publishes* it by writing it to the store, so that they can be removed.
+A member does not delete a name at its deadline, because another member may have *extended* the
+deadline with a later call of `expire` that has not arrived yet. It *hides* the name's writes, which
+can be undone, and removes them only once no extension can arrive (`expired_names.py`).
+
+A timer hides the name, unless the application uses the name first. To *refresh* a name is to decide
+again which of its writes are hidden, and a name is *stale* if time or an update may have changed
+the answer. The member lists the hidden writes in a *cutoff*. The cutoff is *unpublished* while it
+is only in memory. The member *publishes* it by merging it with the name's *stored* cutoffs, which
+replicate, so that all members agree on the writes to remove.
 
 A refresh only decides. `_hidden.advance` then hides or reveals the keys. `_names.upcoming` has the
 deadlines that have not passed, and `_names.expired` has the names with cutoffs. Deadlines and
@@ -17,7 +23,8 @@ A name moves through three queues:
 Work is done in short *slices*, and the *pacer* grants more slices per wakeup while many updates
 arrive. Deadlines are in cluster time, whereas `now` is monotonic.
 
-Release 0.5 cannot hide names. While such a member is expected, `LegacyExpiry` drops them instead.
+Release 0.5 cannot hide names. While a member of that release is running or may return,
+`LegacyExpiry` drops them instead, and records each drop as a *marker* in a third internal map.
 """
 
 from __future__ import annotations
@@ -86,6 +93,7 @@ class NameExpiry:
         self._deadlines = Deadlines(store)
         self._names = ExpiredNames(store, self._clock)
         self._races = ExpiryRaces(shared.timers, store)
+        """Detects that a name expired between the application's write and its next `expire`."""
         self._legacy = LegacyExpiry(shared, store, maps, expiry, is_behind, self._on_passed)
         self._writer = CutoffWriter(store, self._clock, self._names)
         steps = RemovalSteps(store, self._clock, self._names, self._writer)
@@ -103,8 +111,9 @@ class NameExpiry:
         self.is_used = False
         """Whether any name has had a deadline. From then on, each step must call `run_pending`."""
         self._changed: dict[str, bool] = {}
-        """The names to schedule again, each with whether an update has changed it. False means
-        that the name needs no refresh, because only time has passed or it was just loaded.
+        """The names that `run_pending` must schedule again, each with whether an update has changed
+        it. False means that the name needs no refresh, because only time has passed or it was just
+        loaded. A later entry never turns True into False.
         """
         self._known_after: dict[str, int] = {}
         """The local counter at the arrival of each upcoming deadline. `ExpiryRaces` uses it to tell
@@ -241,10 +250,12 @@ class NameExpiry:
                 hide_at = None
         else:
             self._known_after.pop(name, None)
-        # Writes that arrive just after a deadline are hidden too, but only for a while.
+        # Writes that arrive just after a deadline were probably made before it, so they are hidden
+        # until the cutoffs of their writers have had time to arrive.
         if is_expired and (reveal_at := self._names.reveals_arrivals_at(name)) is not None:
             hide_at = min(reveal_at, hide_at or reveal_at)
         is_unfinished = self._hidden.names and self._hidden.needs_advance(data_prefix(name))
+        # The time 0 makes the name due at once, and None takes the name out of the queue.
         self._to_hide.set(name, 0 if is_unfinished else hide_at)
 
         if is_expired and not self._membership.me.is_observer:

@@ -8,6 +8,7 @@ caller waits for those dots, so that its next read or increment finds the winner
 The arbiter may still have a value that the caller has just deleted. The caller then receives dots
 that it already knows, and repeats the request with those dots marked as obsolete.
 
+An entry's number is its base value plus each member's *total*, the sum of that member's increments.
 Two members that increment at the same time would both return the same number. A caller that waits
 therefore has the arbiter store its new total first, and returns the sum that the arbiter sees. The
 request has the total instead of the increment, so the caller can store the same total without
@@ -118,7 +119,9 @@ class CacheArbiter:
     ) -> Callable[[], None]:
         """Send `request`, and return a function that cancels it.
 
-        `on_decision` is called only if the arbiter decides by `deadline`.
+        If the arbiter responds by `deadline`, `on_decision` receives the `Decision` of an add, or
+        the sum after an increment. The sum is None if the arbiter declines the increment, whereas a
+        declined add causes no call.
         """
 
         def on_response(body: bytes | None, _now: int) -> None:
@@ -175,6 +178,7 @@ class CacheArbiter:
 
     def _open(self, name: str, stamp: int) -> CacheEntries:
         """Return the cache for a request, or raise one of `MALFORMED_ERRORS`."""
+        # If the application is suspended inside a batch, the arbiter's write must not join it.
         self._store.abort_and_close_batch()
         self._store.open(name, LWWMap)
         if name.startswith(INTERNAL) or type(stamp) is not int or not 0 < stamp <= MAX_TIMESTAMP:

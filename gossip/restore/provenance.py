@@ -55,6 +55,7 @@ class Source(Enum):
 def known_members(peer: Peer) -> list[Claim]:
     """Return the claims of all members that `peer` knows, whether or not they are running."""
     membership = peer.components.shared.membership
+    # The restored claims are of members that are remembered, but absent from the member table.
     return [membership.me, *membership.claims(), *membership.restored_claims.values()]
 
 
@@ -88,10 +89,13 @@ class Provenance:
 
         # The evidence, as sets of replica IDs.
         self._members = {replica_name(claim.extensions) for claim in claims}
+        """The latest replica of each known member."""
         self._local = self._members | (_replicas_in(store.context) - self._imports.replicas)
         """The replicas of this cluster's present and former processes."""
         self._in_backup = _replicas_in(backup_context) | backup_imports.replicas
+        """All replicas that the backup mentions."""
         self._local_to_backup = self._in_backup - backup_imports.replicas
+        """The replicas that ran in the backup's own cluster."""
         self._newer_in_backup = {replica for replica, _, _ in backup_context.beyond(store.context)}
         """The replicas of which the backup has writes that this member lacks."""
         if not manifest and self._has_unrecorded_imports():
@@ -124,12 +128,13 @@ class Provenance:
         )
 
     def _is_write_protected(self, writer: str, counter: int, backup_context: CausalContext) -> bool:
-        # The ID of a shard's writer starts with the ID of a replica.
+        # The ID of a shard's writer starts with the ID of a replica, which has a fixed length.
         replica = writer[: len(self._store.replica)]
         is_from_copy = self.source is Source.COPY
         is_imported = replica in self._imports.replicas or replica in self._new_imports.replicas
         if not is_imported:
-            # A backup can remove a write that it lacks, for example with the deadline of a name.
+            # A backup can remove a write that it lacks, for example if it brings an expired
+            # deadline for the whole name (`Node.expire`).
             return is_from_copy or (original_replica(writer), counter) not in backup_context
         if replica in self._imports.taken_over:
             return not self._is_taken_over_again(replica)
@@ -140,7 +145,7 @@ class Provenance:
 
     def _is_taken_over_again(self, replica: str) -> bool:
         """Return whether this restore is a takeover of the cluster that `replica` belonged to."""
-        # The replaced cluster may itself have taken the replica over from an earlier cluster.
+        # If B replaced A, and this cluster replaced B, then B's backups speak for A's replicas too.
         was_inherited = (
             self._is_from_replaced_cluster and replica in self._backup_imports.taken_over
         )

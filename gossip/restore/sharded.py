@@ -1,7 +1,21 @@
 """Compares the snapshot of a shard in a backup with the live shard.
 
-A restore first merges the snapshot, so later writes and deletes stay in effect. With `undelete` or
-`overwrite`, it then undoes those with new writes. The first of a key's concurrent writes wins.
+A shard is a last-writer-wins map that holds a part of the keys of every sharded map. A key starts
+with a prefix that identifies its map, and its concurrent writes are sorted with the winner first.
+
+A restore first merges the snapshot like the state of another replica, so later writes and deletes
+stay in effect. With `undelete` or `overwrite`, it then undoes those with new writes. A *selective*
+restore handles only some maps. This module only plans both steps, and changes nothing.
+
+The plan looks at three states of each key. The *content* is what a reader would see, or None:
+
+    State              Writes     Content
+    In the shard now   current    before
+    In the backup      old        in_backup
+    After the merge    merged     after
+
+The merge removes an entry that the backup's cluster had seen and deleted. If that was another
+cluster, the entry may be *protected*: the restore then needs permission (`provenance.py`).
 """
 
 from __future__ import annotations
@@ -69,15 +83,22 @@ class ShardPlanner:
     def plan(
         self, live: Shard, saved: Fragment, skipped: Collection[bytes], tally: Tally
     ) -> ShardPlan:
-        """Plan the restore of all keys but `skipped`, and count its effects in `tally`."""
+        """Plan the restore of the snapshot `saved` into `live`, and count its effects in `tally`.
+
+        `skipped` has the keys to leave alone: values that might be unpickled, if the caller is not
+        trusted to write them.
+        """
         options, now = self._options, self._store.clock.current_time()
         is_selective = options.only is not None
-        # The skipped dots stay out of the context, so that a trusted restore can add their writes.
+        # The skipped dots stay out of the context, so that a trusted caller can restore them later.
         gaps = union(*(dots(saved.entries[key]) for key in skipped))
         known = CausalContext(saved.known.beyond(gaps))
         join = BackupJoin(known, lambda: live.seen, _prefix_of, is_selective=is_selective)
+        # This starts as the live state, and becomes the merged state key by key.
         entries = {key: live.writes(key) for key in live.all_keys()}
         writes = []
+        # A full restore always merges the backup's context. A selective restore leaves a shard
+        # alone unless the backup has or changes a selected key.
         is_affected = not is_selective
         for key in {**entries, **saved.entries}:
             if key in skipped or (is_selective and _prefix_of(key) not in self._names):

@@ -62,7 +62,7 @@ _increment_locks: WeakValueDictionary[tuple[str, bytes], trio.Lock] = WeakValueD
 
 
 class ReplicatedCache:
-    """A named replicated cache, on a running node of any of the three classes.
+    """A named replicated cache, on a running `Node`, `BlockingNode` or `AsyncioNode`.
 
     When the cache has `size` entries, the next insertion evicts the least recently written `1 /
     cull` of them, or all of them if `cull` is 0, but at most `MAX_EVICTIONS`.
@@ -286,7 +286,11 @@ class ReplicatedCache:
     # Requests to the arbiter.
 
     async def _ask(self, arbiter: Claim, request: AddRequest | IncrementRequest) -> Any:
-        """Return the decision of `arbiter`, or None once another process has become the arbiter."""
+        """Return the decision of `arbiter`, or None if the caller must proceed without one.
+
+        There is no decision once another process has become the arbiter. An increment also gets
+        none if the arbiter is suspected, or declines.
+        """
         runtime = self._runtime
         decisions: list[Any] = []
         now = runtime.now()
