@@ -31,9 +31,9 @@ from tests.crdt.types import (
     test_counter,
     test_ewflag,
     test_lwwmap,
+    test_mvregister,
     test_ormap,
     test_orset,
-    test_registers,
 )
 
 SETTINGS = "_hypothesis_internal_use_settings"
@@ -181,7 +181,7 @@ MUTANTS: list[Mutant] = [
     Mutant(types.keeps_transferred_rights, test_bounded_counter.test_transfer_moves_rights),
     Mutant(
         types.hides_concurrent_values,
-        test_registers.test_concurrent_values_are_kept_until_the_next_write,
+        test_mvregister.test_concurrent_values_are_kept_until_the_next_write,
     ),
     Mutant(
         types.ignores_drift_limit,
