@@ -11,6 +11,7 @@ import kombu
 import pytest
 
 from tests.examples.example import WAIT_TIMEOUT_SECONDS
+from tests.ports import is_listening
 from tests.waiting import until
 
 pytestmark = pytest.mark.needs("rabbitmq-server")
@@ -52,7 +53,7 @@ class Broker:
         }
         self._mapper = subprocess.Popen(["epmd"], env=self._env)
         # Otherwise the broker starts its own port mapper, which would outlive the test.
-        until(lambda: listens(int(mapper)))
+        until(lambda: is_listening(int(mapper)))
         self.start()
 
     def start(self):
@@ -93,11 +94,6 @@ class Broker:
 
             until(try_connect, WAIT_TIMEOUT_SECONDS)
             yield connection
-
-
-def listens(port):
-    with socket.socket() as visitor:
-        return visitor.connect_ex(("127.0.0.1", port)) == 0
 
 
 @pytest.fixture

@@ -16,6 +16,7 @@ from wsproto import ConnectionType, WSConnection
 from wsproto.events import Request, TextMessage
 
 from tests.examples.example import WAIT_TIMEOUT_SECONDS, children
+from tests.ports import is_listening
 from tests.urls import urlopen
 from tests.waiting import until
 
@@ -153,7 +154,7 @@ def test_django_counter_survives_reloader_and_management_command(example, port):
 def test_chat_delivers_messages_across_two_servers(example, ports):
     site = example("channels_chat")
     servers = [site.start("uvicorn", port=port) for port in ports]
-    until(lambda: all(is_open(port) for port in ports), WAIT_TIMEOUT_SECONDS)
+    until(lambda: all(is_listening(port) for port in ports), WAIT_TIMEOUT_SECONDS)
     with ExitStack() as stack:
         urls = [f"ws://127.0.0.1:{port}/{room}" for room in ("tea", "coffee") for port in ports]
         here, there, *elsewhere = (stack.enter_context(connect(url)) for url in urls)
@@ -188,8 +189,3 @@ def announce(port, room, what):
     body = json.dumps(what).encode()
     with urlopen(f"http://127.0.0.1:{port}/{room}", body, timeout=WAIT_TIMEOUT_SECONDS) as response:
         assert json.load(response) == {"said": what}
-
-
-def is_open(port):
-    with socket.socket() as visitor:
-        return visitor.connect_ex(("127.0.0.1", port)) == 0

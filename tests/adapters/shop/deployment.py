@@ -3,7 +3,6 @@
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -17,7 +16,7 @@ from uuid import uuid4
 import psutil
 
 from tests.node.workers import clean_up
-from tests.ports import reserve_port
+from tests.ports import is_listening, reserve_port
 from tests.waiting import until
 
 ROOT = Path(__file__).parents[3]
@@ -186,11 +185,6 @@ class Deployment:
     def _disconnect(self):
         while self.workers:
             self.workers.pop().close()
-
-
-def is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def has_exited(process):

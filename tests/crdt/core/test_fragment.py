@@ -8,10 +8,11 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.crdt import CausalContext, HybridClock, ORSet
+from coterie.crdt import CausalContext, ORSet
 from coterie.crdt.core.codec import encode
 from coterie.crdt.core.fragment import Fragment, KeyContext, dots, join_fragments
 from coterie.crdt.core.kernel import Kernel
+from tests.crdt.core.kernels import new_kernel
 
 KEYS = [b"\x01", b"\x02", b"\x03"]
 REPLICAS = ["a", "b", "c"]
@@ -30,10 +31,6 @@ steps = st.lists(
 )
 
 
-def new_store(name: str) -> Kernel:
-    return Kernel(name, HybridClock(lambda: 1000), ORSet)
-
-
 def leaf(kernel: Kernel, key: bytes, covered: CausalContext) -> tuple[dict[bytes, Any], KeyContext]:
     entry = kernel.entries.get(key, ())
     ahead = CausalContext(kernel.context_of(key).beyond(kernel.context))
@@ -45,7 +42,7 @@ class Exchange:
     """Kernels that exchange fragments as stores and deltas do, and a list of all fragments sent."""
 
     def __init__(self) -> None:
-        self.kernels = {name: new_store(name) for name in REPLICAS}
+        self.kernels = {name: new_kernel(name) for name in REPLICAS}
         self.key_by_dot: dict[tuple[str, int], bytes] = {}
         self.sent: list[Fragment] = []
 
@@ -94,7 +91,7 @@ def to_bytes(fragment: Fragment) -> bytes:
 
 
 def state_after(fragments: list[Fragment], start: list[Fragment]) -> Fragment:
-    kernel = new_store("x")
+    kernel = new_kernel("x")
     for fragment in [*start, *fragments]:
         kernel.join(fragment)
         kernel.check()
@@ -149,7 +146,7 @@ def test_join_without_leaves_is_empty() -> None:
 
 def test_join_of_removal_and_unrelated_write_preserves_both() -> None:
     """Write two keys, and remove one on a replica whose removal the writer has not seen."""
-    a, b = new_store("a"), new_store("b")
+    a, b = new_kernel("a"), new_kernel("b")
     exchange = Exchange()
     exchange.kernels = {"a": a, "b": b}
     exchange.write("b", KEYS[0])
@@ -159,7 +156,7 @@ def test_join_of_removal_and_unrelated_write_preserves_both() -> None:
     joined = join_fragments([exchange.sent[2], exchange.sent[1]])
     assert joined.entries == {KEYS[1]: ((0, "b", 2, "b"),)}
     assert joined.known == CausalContext([("a", 1, 1), ("b", 1, 2)])
-    reader = new_store("x")
+    reader = new_kernel("x")
     reader.join(joined)
     reader.join(exchange.sent[0])
     assert reader.entries == {KEYS[1]: ((0, "b", 2, "b"),)}

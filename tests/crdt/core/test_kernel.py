@@ -11,13 +11,10 @@ from coterie.crdt.core.clock import MAX_TIMESTAMP
 from coterie.crdt.core.context import MAX_COUNTER
 from coterie.crdt.core.fragment import Entry, Fragment, KeyContext
 from coterie.crdt.core.kernel import Kernel
+from tests.crdt.core.kernels import new_kernel
 
 KEY = b"\x01k"
 OTHER = b"\x01other"
-
-
-def new_store(name: str) -> Kernel:
-    return Kernel(name, HybridClock(lambda: 1000), ORSet)
 
 
 def fragment_of(kernel: Kernel, key: bytes, event: tuple[Any, ...]) -> Fragment:
@@ -45,7 +42,7 @@ def live(kernel: Kernel, key: bytes = KEY) -> list[Dot]:
 
 
 def test_write_present_on_both_sides_survives() -> None:
-    a, b = new_store("a"), new_store("b")
+    a, b = new_kernel("a"), new_kernel("b")
     fragment = fragment_of(a, KEY, a.write(KEY, 1))
     assert b.join(fragment)
     assert not b.join(fragment)
@@ -54,7 +51,7 @@ def test_write_present_on_both_sides_survives() -> None:
 
 
 def test_write_unseen_by_the_other_side_survives() -> None:
-    a, b = new_store("a"), new_store("b")
+    a, b = new_kernel("a"), new_kernel("b")
     a.write(KEY, 1)
     b.write(KEY, 2)
     a.join(b.state())
@@ -62,7 +59,7 @@ def test_write_unseen_by_the_other_side_survives() -> None:
 
 
 def test_write_removed_by_the_other_side_is_dropped() -> None:
-    a, b = new_store("a"), new_store("b")
+    a, b = new_kernel("a"), new_kernel("b")
     a.write(KEY, 1)
     b.join(a.state())
     remove(b, KEY)
@@ -73,7 +70,7 @@ def test_write_removed_by_the_other_side_is_dropped() -> None:
 
 
 def test_concurrent_writes_are_sorted_regardless_of_arrival_order() -> None:
-    kernels = [new_store(name) for name in "abc"]
+    kernels = [new_kernel(name) for name in "abc"]
     for kernel, stamp in zip(kernels, [5, 9, 9], strict=True):
         kernel.write(KEY, kernel.replica, stamp)
     for kernel in kernels:
@@ -83,7 +80,7 @@ def test_concurrent_writes_are_sorted_regardless_of_arrival_order() -> None:
 
 
 def test_early_removal_cancels_late_write() -> None:
-    a, b = new_store("a"), new_store("b")
+    a, b = new_kernel("a"), new_kernel("b")
     write_fragment = fragment_of(a, KEY, a.write(KEY, 1))
     gone = fragment_of(a, KEY, remove(a, KEY))
     assert b.join(gone)
@@ -97,7 +94,7 @@ def test_early_removal_cancels_late_write() -> None:
 
 
 def test_early_overwrite_cancels_the_write_it_replaced() -> None:
-    a, b = new_store("a"), new_store("b")
+    a, b = new_kernel("a"), new_kernel("b")
     first = fragment_of(a, KEY, a.write(KEY, 1))
     second = fragment_of(a, KEY, a.write(KEY, 2))
     b.join(second)
@@ -107,7 +104,7 @@ def test_early_overwrite_cancels_the_write_it_replaced() -> None:
 
 
 def test_fragment_affects_only_its_own_keys() -> None:
-    a, b = new_store("a"), new_store("b")
+    a, b = new_kernel("a"), new_kernel("b")
     a.write(KEY, 1)
     a.write(OTHER, 2)
     b.join(a.state())
@@ -122,7 +119,7 @@ def test_fragment_affects_only_its_own_keys() -> None:
 
 
 def test_dots_ahead_of_the_context_are_kept_per_key() -> None:
-    a, b = new_store("a"), new_store("b")
+    a, b = new_kernel("a"), new_kernel("b")
     first = fragment_of(a, OTHER, a.write(OTHER, 1))
     a.write(KEY, 2)
     a.write(KEY, 3)
@@ -139,7 +136,7 @@ def test_dots_ahead_of_the_context_are_kept_per_key() -> None:
 
 
 def test_per_key_context_applies_only_to_its_key() -> None:
-    a, b = new_store("a"), new_store("b")
+    a, b = new_kernel("a"), new_kernel("b")
     a.write(KEY, 1)
     a.write(OTHER, 2)
     b.join(a.state())
@@ -152,7 +149,7 @@ def test_per_key_context_applies_only_to_its_key() -> None:
 
 def test_full_state_removes_keys_that_it_omits() -> None:
     for has_other_key in (True, False):
-        a, b = new_store("a"), new_store("b")
+        a, b = new_kernel("a"), new_kernel("b")
         a.write(KEY, 1)
         if has_other_key:
             b.write(OTHER, 1)
@@ -164,14 +161,14 @@ def test_full_state_removes_keys_that_it_omits() -> None:
 
 
 def test_joining_own_state_is_a_no_op() -> None:
-    a = new_store("a")
+    a = new_kernel("a")
     a.write(KEY, 1)
     assert not a.join(a.state())
     assert live(a) == [("a", 1)]
 
 
 def test_joined_kernels_do_not_share_mutable_state() -> None:
-    a, b = new_store("a"), new_store("b")
+    a, b = new_kernel("a"), new_kernel("b")
     a.write(KEY, 1)
     b.join(a.state())
     a.write(KEY, 2)
@@ -216,7 +213,7 @@ def test_delta_carries_the_extra_context_of_its_key() -> None:
 
 
 def test_keys_and_count_filter_by_prefix() -> None:
-    a = new_store("a")
+    a = new_kernel("a")
     for key in [b"a", b"ab", b"b", b"a\xff", b"\xff", b"\xff\xff"]:
         a.write(key, 1)
     for prefix in [b"", b"a", b"ab", b"\xff", b"\xff\xff", b"c"]:
@@ -225,13 +222,13 @@ def test_keys_and_count_filter_by_prefix() -> None:
 
 
 def test_section_exports_as_a_full_state() -> None:
-    a = new_store("a")
+    a = new_kernel("a")
     a.write(b"one/x", 1)
     a.write(b"two/y", 2)
     state = a.state(b"one/")
     assert list(state.entries) == [b"x"]
     assert state.complete
-    b = new_store("b")
+    b = new_kernel("b")
     b.join(state)
     assert list(b.keys()) == [b"x"]
 
@@ -264,7 +261,7 @@ def test_deleting_the_winner_reveals_the_concurrent_write() -> None:
 
 
 def test_update_beyond_max_counter_is_rejected() -> None:
-    a = new_store("a")
+    a = new_kernel("a")
     a.context.add_span("a", 1, MAX_COUNTER - 1)
     a.write(KEY, 1)
     with pytest.raises(OutOfRange):
@@ -289,7 +286,7 @@ def test_collect_drops_only_stable_tombstones() -> None:
 
 
 def test_check_detects_broken_invariants() -> None:
-    unseen, empty, twice, order, extra = (new_store("a") for _ in range(5))
+    unseen, empty, twice, order, extra = (new_kernel("a") for _ in range(5))
     unseen.entries[KEY] = ((0, "b", 1, None),)
     empty.entries[KEY] = ()
     twice.write(KEY, 1)

@@ -9,18 +9,12 @@ from coterie.gossip import (
     QueryAnswered,
     QueryAsked,
 )
-from tests.gossip.virtual_network import Puppet, VirtualNetwork, address_of
+from tests.gossip.virtual_network import VirtualNetwork, address_of
 
 
 def make_cluster(count: int, seed: int = 1) -> tuple[VirtualNetwork, list[Peer]]:
     net = VirtualNetwork(seed=seed)
     return net, net.cluster(count)
-
-
-def peer_with_friend() -> tuple[VirtualNetwork, Peer, Puppet]:
-    net = VirtualNetwork()
-    peer = net.peer("n0")
-    return net, peer, net.friend(peer)
 
 
 def cluster(count: int) -> tuple[VirtualNetwork, list[Peer]]:

@@ -25,8 +25,8 @@ from coterie.gossip.wire.user_messages import (
     QueryResponse,
     QueryResponseAck,
 )
-from tests.gossip.messaging.clusters import answer_all, answers, cluster, peer_with_friend
-from tests.gossip.virtual_network import SECOND, WALL, address_of, resigned
+from tests.gossip.messaging.clusters import answer_all, answers, cluster
+from tests.gossip.virtual_network import SECOND, WALL, address_of, peer_with_puppet, resigned
 
 NIL = b"\xc0"
 
@@ -166,7 +166,7 @@ def test_response_retransmissions_are_bounded() -> None:
 
 
 def test_response_is_accepted_once_from_a_member_for_an_open_query() -> None:
-    net, peer, friend = peer_with_friend()
+    net, peer, friend = peer_with_puppet()
     epoch = peer.components.membership.me.epoch
     # A query that selects only by name would be sent as an RPC.
     friend.sends(peer, Claims((resigned(friend.claim, incarnation=1, tags=(("role", "db"),)),)))
@@ -185,7 +185,7 @@ def test_response_is_accepted_once_from_a_member_for_an_open_query() -> None:
 
 
 def test_relay_forwards_a_response_or_ack_only_from_its_author() -> None:
-    net, peer, friend = peer_with_friend()
+    net, peer, friend = peer_with_puppet()
     other = net.friend(peer, "other")
     answer = QueryResponse("other", WALL, 1, friend.name, NIL)
     friend.sends(peer, answer)
@@ -205,7 +205,7 @@ def test_relay_forwards_a_response_or_ack_only_from_its_author() -> None:
 
 
 def test_open_and_incoming_queries_are_bounded() -> None:
-    net, peer, friend = peer_with_friend()
+    net, peer, friend = peer_with_puppet()
     for round_ in range(2):
         for _ in range(MAX_OPEN_QUERIES // 2):
             net.query(peer, "q", timeout=60)
@@ -222,7 +222,7 @@ def test_open_and_incoming_queries_are_bounded() -> None:
 
 
 def test_invalid_query_arguments_are_rejected() -> None:
-    _, peer, _ = peer_with_friend()
+    _, peer, _ = peer_with_puppet()
     many = {"names": ["n0"] * 17}
     for options in (many, {"names": [""]}, {"tags": {"a": "b" * 256}}, {"tags": {"a": 1}}):
         with pytest.raises(ValueError, match="filter"):
@@ -240,7 +240,7 @@ def test_invalid_query_arguments_are_rejected() -> None:
 
 
 def test_queries_and_broadcasts_share_one_sequence() -> None:
-    net, peer, friend = peer_with_friend()
+    net, peer, friend = peer_with_puppet()
     query = Query(friend.name, WALL, 2, "q", NIL, 1000, 0, Where())
     friend.sends(peer, Broadcast(friend.name, WALL, 3, "t", NIL), query)
     assert net.user_effects == []

@@ -11,6 +11,7 @@ from coterie.sim import Faults, SimError
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.link import Arrival
 from coterie.sim.environment.network import Network
+from tests.sim.environment.samples import fraction
 
 DELAY = SECOND // 2000
 SAMPLE_SIZE = 4000
@@ -41,10 +42,6 @@ def send_datagrams(
 
 def arrivals(seed: int = 1, /, **faults: float) -> list[tuple[Arrival, ...]]:
     return send_datagrams(Network(2, seed, Faults(**faults)))
-
-
-def fraction(flags: list[bool]) -> float:
-    return sum(flags) / len(flags)
 
 
 def extra_delays(all_copies: list[tuple[Arrival, ...]]) -> list[int]:

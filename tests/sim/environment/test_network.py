@@ -12,6 +12,7 @@ from coterie.sim import Faults, SimError
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.link import REORDER_WINDOW_NS, Arrival, corrupted
 from coterie.sim.environment.network import Network
+from tests.sim.environment.samples import fraction
 
 DELAY = SECOND // 2000
 SAMPLE_SIZE = 4000
@@ -20,10 +21,6 @@ SAMPLE_SIZE = 4000
 def arrivals(faults: Faults, *, seed: int = 1, link: tuple[int, int] = (0, 1)) -> list[Any]:
     network = Network(3, seed, faults)
     return [network.carry(*link, b"datagram") for _ in range(SAMPLE_SIZE)]
-
-
-def fraction(flags: list[bool]) -> float:
-    return sum(flags) / len(flags)
 
 
 def test_fault_free_network_delivers_every_datagram_after_the_base_delay() -> None:
