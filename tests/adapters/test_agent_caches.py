@@ -1,7 +1,6 @@
 """Caches stored in an agent: workers start no node and never unpickle untrusted data."""
 
 import datetime as dt
-import os
 import pickle
 import subprocess
 import sys
@@ -14,19 +13,10 @@ from flask_session import Session
 
 from coterie.adapters.cachelib import CoterieCache
 from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
+from tests.adapters.pickle_payload import Payload
 from tests.node.threaded_nodes import in_child
 
 SECRET = "shared by all workers"
-
-
-class Attack:
-    """Creates a directory when it is unpickled."""
-
-    def __init__(self, path):
-        self.path = path
-
-    def __reduce__(self):
-        return os.mkdir, (str(self.path),)
 
 
 @pytest.fixture
@@ -57,7 +47,7 @@ def test_unsigned_values_are_absent_and_never_unpickled(cache, running, tmp_path
             payload = msgpack.packb(["get", 10, 3, key])
             return msgpack.unpackb(client.exchange(payload, "v1", "caches", "cachelib shared"))
 
-        attack = pickle.dumps(Attack(tmp_path / "made"))
+        attack = pickle.dumps(Payload(tmp_path / "made"))
         for key, value in (("a", attack), ("b", bytes(16) + attack), ("c", read("mine"))):
             write(key, value)
         client.request("PUT", "v1", "maps", "agent cachelib shared", "d", body='"text"')

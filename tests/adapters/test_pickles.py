@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import pickle
 import sys
 from base64 import b64encode
@@ -19,24 +18,15 @@ from coterie import BlockingNode
 from coterie.adapters.cachelib import CoterieCache
 from coterie.adapters.serialization import ABSENT, PlainData
 from coterie.adapters.shared_values import SharedValues
-from tests.agent.discovery.listeners import discovery_agent
+from tests.adapters.pickle_payload import Payload
 from tests.agent.grpc.calling import Agent, fails
-from tests.agent.http.requests import http_request
+from tests.agent.http.calling import http_request
 from tests.agent.http.served import served
+from tests.agent.listeners import discovery_agent
 from tests.node.trio_nodes import config
 from tests.waiting import until
 
 NAMES = ["cachelib", "cachelib sessions", "django cache", "django cache a b"]
-
-
-class Payload:
-    """Creates a directory when it is unpickled."""
-
-    def __init__(self, path):
-        self.path = path
-
-    def __reduce__(self):
-        return os.mkdir, (str(self.path),)
 
 
 @pytest.fixture

@@ -1,7 +1,7 @@
 """Mutants of sharded maps. See `mutants`.
 
-Random plans rarely expose some of these mutants, so `invariants/test_sharding.py` has a scenario
-for those.
+Random plans rarely expose some of these mutants, so `invariants/sharding/test_checker.py` has a
+scenario for those.
 """
 
 from dataclasses import replace

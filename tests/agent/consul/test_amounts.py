@@ -7,7 +7,7 @@ import trio
 from coterie.agent.consul import blocking_queries
 from coterie.agent.consul.blocking_queries import ChangeTracker, ResponseCache, Result
 from coterie.agent.consul.endpoints import _route_candidates
-from tests.agent.discovery.listeners import discovery_agent
+from tests.agent.listeners import discovery_agent
 from tests.waiting import eventually
 
 

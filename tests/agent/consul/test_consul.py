@@ -16,7 +16,7 @@ from coterie.agent.consul import application
 from coterie.agent.consul.blocking_queries import ChangeTracker, ResponseCache, Result
 from coterie.node.configuration.service_definitions import MAX_CHECKS
 from tests.agent.clusters import UNUSED_ADDRESS
-from tests.agent.discovery.listeners import count_blocked_queries, discovery_agent, read_response
+from tests.agent.listeners import count_blocked_queries, discovery_agent, read_response
 from tests.waiting import eventually
 
 WEB = {"Name": "web", "ID": "web/1", "Port": 80, "Tags": ["x", "y"], "Meta": {"zone": "eu"}}

@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from tests.agent.clusters import UNUSED_ADDRESS
-from tests.agent.discovery.listeners import discovery_agent, get
+from tests.agent.listeners import discovery_agent, get
 from tests.ports import reserve_ports
 
 CONSUL = shutil.which("consul")

@@ -6,22 +6,16 @@ import pytest
 import trio
 
 from coterie.agent.access import tokens
-from tests.agent.access.certificates import make_ca, make_cert
-from tests.agent.discovery.listeners import count_blocked_queries, discovery_agent
+from tests.agent.access.certificates import make_cert
 from tests.agent.http.elsewhere import ADDRESSES, run_outside_agent_network
+from tests.agent.listeners import count_blocked_queries, discovery_agent
 from tests.namespaces import networks
 from tests.waiting import eventually
 
 
-@pytest.fixture(scope="module")
-def ca(tmp_path_factory):
-    """Create a certificate authority in a temporary directory."""
-    return make_ca(tmp_path_factory.mktemp("certificates"))
-
-
-async def connect_tls(agent, ca, client=None):
+async def connect_tls(agent, issuer, client=None):
     """Open a TLS connection to the agent, optionally with a `client` certificate."""
-    context = ssl.create_default_context(cafile=ca.cert)
+    context = ssl.create_default_context(cafile=issuer.cert)
     if client is not None:
         context.load_cert_chain(client.cert, client.key)
     return await trio.open_ssl_over_tcp_stream(
@@ -29,11 +23,11 @@ async def connect_tls(agent, ca, client=None):
     )
 
 
-async def test_blocking_query_works_over_https(ca):
-    server = make_cert(ca, "server")
+async def test_blocking_query_works_over_https(issuer):
+    server = make_cert(issuer, "server")
     async with (
         discovery_agent(http_cert=server.cert, http_key=server.key) as agent,
-        await connect_tls(agent, ca) as stream,
+        await connect_tls(agent, issuer) as stream,
     ):
         first = await agent.request_on(stream, "GET", "catalog/services")
         answers = []
@@ -54,10 +48,10 @@ async def test_blocking_query_works_over_https(ca):
         assert (await agent.request_on(stream, "GET", "kv/?keys", "", page)).status == 200
 
 
-async def test_https_blocking_query_handles_pipelining_and_disconnect(ca):
-    server = make_cert(ca, "server")
+async def test_https_blocking_query_handles_pipelining_and_disconnect(issuer):
+    server = make_cert(issuer, "server")
     async with discovery_agent(http_cert=server.cert, http_key=server.key) as agent:
-        stream = await connect_tls(agent, ca)
+        stream = await connect_tls(agent, issuer)
         index = (await agent.request_on(stream, "GET", "catalog/services")).index
         paths = f"catalog/services?index={index}&wait=50ms", "catalog/datacenters"
         for path in paths:
@@ -77,22 +71,22 @@ async def test_https_blocking_query_handles_pipelining_and_disconnect(ca):
         await eventually(gone)
 
 
-async def test_mutual_tls_disables_plaintext_on_loopback(ca):
-    server, client = make_cert(ca, "server"), make_cert(ca, "client", host="DNS:client")
-    settings = {"http_cert": server.cert, "http_key": server.key, "http_client_ca": ca.cert}
+async def test_mutual_tls_disables_plaintext_on_loopback(issuer):
+    server, client = make_cert(issuer, "server"), make_cert(issuer, "client", host="DNS:client")
+    settings = {"http_cert": server.cert, "http_key": server.key, "http_client_ca": issuer.cert}
     async with discovery_agent(**settings) as agent:
         reply = await agent.http_request("GET", "catalog/services")
         assert (reply.status, b"CONSUL_HTTP_SSL" in reply.body) == (400, True)
-        async with await connect_tls(agent, ca, client) as stream:
+        async with await connect_tls(agent, issuer, client) as stream:
             assert (await agent.request_on(stream, "GET", "catalog/services")).value == {}
-        async with await connect_tls(agent, ca) as stream:
+        async with await connect_tls(agent, issuer) as stream:
             with pytest.raises(trio.BrokenResourceError):
                 await agent.request_on(stream, "GET", "catalog/services")
 
 
 @networks
-def test_remote_clients_must_use_https(ca, tmp_path):
-    server = make_cert(ca, "server", host=f"IP:{ADDRESSES[0]}")
+def test_remote_clients_must_use_https(issuer, tmp_path):
+    server = make_cert(issuer, "server", host=f"IP:{ADDRESSES[0]}")
     text, token = tokens.generate_token("read")
     (tmp_path / "tokens").write_text(token.line())
     options = ["--consul", "0.0.0.0:8500", "--http-tokens", str(tmp_path / "tokens")]
@@ -108,7 +102,7 @@ def test_remote_clients_must_use_https(ca, tmp_path):
         "--max-time",
         "20",
         "--cacert",
-        str(ca.cert),
+        str(issuer.cert),
     ]
     plain, secure = run_outside_agent_network(
         options, [[*curl, f"http://{address}"], [*curl, f"https://{address}"]]

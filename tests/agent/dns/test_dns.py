@@ -23,7 +23,7 @@ from coterie.agent.dns import responder as dns_responder
 from coterie.agent.dns import zone as dns_zone
 from coterie.node.discovery.registry import Services
 from tests.agent.clusters import UNUSED_ADDRESS
-from tests.agent.discovery.listeners import discovery_agent
+from tests.agent.listeners import discovery_agent
 from tests.marks import linux_only
 from tests.waiting import eventually
 

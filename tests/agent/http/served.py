@@ -7,7 +7,7 @@ import trio
 from coterie.agent.daemon import serve
 from coterie.agent.process.listeners import open_listeners
 from coterie.node import Config
-from tests.agent.http.requests import http_request
+from tests.agent.http.calling import http_request
 
 
 @asynccontextmanager

@@ -21,7 +21,7 @@ from coterie.gossip import Address, Member
 from coterie.gossip.effects import Readiness
 from coterie.node import Config
 from coterie.node.concurrency.node_lock import ValueClosed
-from tests.agent.http.requests import assert_problem, http_request, raw_exchange, request_value
+from tests.agent.http.calling import assert_problem, http_request, raw_exchange, request_value
 from tests.agent.http.served import served
 from tests.waiting import until
 

@@ -12,9 +12,9 @@ from coterie.agent.auditing.log import get_audit_log
 from coterie.agent.consul import application
 from coterie.agent.consul.endpoints import Routes
 from coterie.agent.grpc import service
-from tests.agent.discovery.listeners import discovery_agent
 from tests.agent.grpc.calling import with_agent
 from tests.agent.http.served import served
+from tests.agent.listeners import discovery_agent
 
 LEAVE = "/v1/leave"
 

@@ -11,9 +11,9 @@ import trio
 from coterie.agent.auditing.inspection import latest_records
 from coterie.agent.auditing.log import get_audit_log
 from coterie.agent.client import AgentProblemError, Client
-from tests.agent.discovery.listeners import discovery_agent
 from tests.agent.grpc.calling import fails, with_agent
 from tests.agent.http.served import served
+from tests.agent.listeners import discovery_agent
 
 
 async def test_http_changes_are_audited_and_unsearchable_after_erasure(tmp_path):

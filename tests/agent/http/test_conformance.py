@@ -26,10 +26,10 @@ from coterie.agent.client import AgentProblemError, Client
 from coterie.agent.grpc.values import to_message, v1
 from coterie.agent.http.requests import bodies, streams
 from coterie.agent.server import application, connections, http2, liveness
-from tests.agent.discovery.listeners import discovery_agent
 from tests.agent.http.http2_client import GET, Channel
 from tests.agent.http.raw_requests import HOST, exchange
 from tests.agent.http.served import served
+from tests.agent.listeners import discovery_agent
 from tests.waiting import until
 
 PUT = [(":method", "PUT"), *GET[1:3], (":path", "/v1/registers/r")]

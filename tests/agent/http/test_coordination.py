@@ -8,7 +8,7 @@ import pytest
 
 from coterie import BlockingNode, Config
 from coterie.agent.client import Client
-from tests.agent.http.requests import assert_problem, http_request
+from tests.agent.http.calling import assert_problem, http_request
 from tests.agent.http.served import ok
 from tests.waiting import until
 

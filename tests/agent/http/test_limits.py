@@ -9,7 +9,7 @@ from starlette.requests import Request
 
 from coterie import Node
 from coterie.agent.http.coordination import LimitRoutes
-from tests.agent.http.requests import assert_problem, http_request
+from tests.agent.http.calling import assert_problem, http_request
 from tests.agent.http.served import ok
 from tests.node.trio_nodes import config
 from tests.waiting import until

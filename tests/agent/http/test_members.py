@@ -11,7 +11,7 @@ from coterie.agent.http.members import MemberRoutes
 from coterie.agent.http.requests.problems import Problem
 from coterie.cli.demo.cluster import Agent
 from coterie.gossip import Address, Member
-from tests.agent.http.requests import assert_problem, http_request
+from tests.agent.http.calling import assert_problem, http_request
 
 
 def test_member_has_documented_fields(agent: Agent) -> None:

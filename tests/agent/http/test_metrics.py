@@ -14,7 +14,7 @@ from coterie.agent.http.metrics import (
 )
 from coterie.cli.demo.cluster import Agent
 from coterie.node import Node
-from tests.agent.http.requests import http_request
+from tests.agent.http.calling import http_request
 from tests.agent.http.scraping import families, sample
 from tests.node.trio_nodes import config
 from tests.waiting import eventually

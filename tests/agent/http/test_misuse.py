@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from coterie.bench.agents import memory_mib
-from tests.agent.http.requests import assert_problem, http_request
+from tests.agent.http.calling import assert_problem, http_request
 from tests.marks import linux_only
 from tests.waiting import until
 

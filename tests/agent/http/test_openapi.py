@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from coterie.agent.server import application
-from tests.agent.http.requests import http_request
+from tests.agent.http.calling import http_request
 from tests.agent.http.served import served
 
 TYPES = "counters|gcounters|bounded|flags|registers|mvregisters|sets|maps|ormaps"

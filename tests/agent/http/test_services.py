@@ -6,7 +6,7 @@ import json
 import pytest
 
 from coterie.agent.client import Client
-from tests.agent.http.requests import assert_problem, http_request
+from tests.agent.http.calling import assert_problem, http_request
 from tests.waiting import until
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from coterie.agent.client import AgentProblemError
-from tests.agent.http.requests import http_request
+from tests.agent.http.calling import http_request
 
 
 def path(agent, *parts):

@@ -30,12 +30,6 @@ from tests.cli.running import run
 from tests.namespaces import networks
 
 
-@pytest.fixture(scope="module")
-def issuer(tmp_path_factory):
-    """Create a certificate authority in a temporary directory."""
-    return make_ca(tmp_path_factory.mktemp("certificates"))
-
-
 def agent_name(client):
     with client:
         return client.get("v1", "status")["name"]

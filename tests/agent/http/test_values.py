@@ -7,7 +7,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from tests.agent.http.requests import assert_problem, http_request, request_value
+from tests.agent.http.calling import assert_problem, http_request, request_value
 
 
 def test_gcounter_rejects_negative_increment(agent):

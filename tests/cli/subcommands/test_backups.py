@@ -14,7 +14,7 @@ import pytest
 from coterie.agent.client import AgentUnreachableError, Client
 from coterie.agent.http.requests.bodies import MAX_BODY_BYTES
 from tests.agent.clusters import UNUSED_ADDRESS, Cluster
-from tests.agent.http.requests import http_request
+from tests.agent.http.calling import http_request
 from tests.cli.running import run_failing, run_ok, run_reporting
 from tests.waiting import until
 

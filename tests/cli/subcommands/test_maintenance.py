@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from coterie.cli.demo.cluster import Agent
-from tests.agent.http.requests import http_request
+from tests.agent.http.calling import http_request
 from tests.cli.running import run_failing, run_ok
 from tests.waiting import until
 

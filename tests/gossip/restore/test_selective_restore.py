@@ -17,6 +17,8 @@ from coterie.sim.app import SimulatedCluster
 from tests.node.backup.files import encode_backup
 from tests.node.simulated_shards import simulated
 
+pytestmark = pytest.mark.slow
+
 both_kinds = pytest.mark.parametrize("kind", ["map", "sharded"])
 
 

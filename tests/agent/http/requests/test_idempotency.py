@@ -13,7 +13,7 @@ from coterie.agent.http.requests.idempotency import IdempotencyCache
 from coterie.agent.http.requests.problems import Problem
 from coterie.cli.demo.cluster import Agent
 from coterie.node import Config, Node
-from tests.agent.http.requests import assert_problem, http_request, request_value
+from tests.agent.http.calling import assert_problem, http_request, request_value
 from tests.waiting import until
 
 ORDER = {"Idempotency-Key": "order-17"}

@@ -22,7 +22,7 @@ import pytest
 import trio
 
 from coterie.agent.consul.application import Application
-from tests.agent.discovery.listeners import count_blocked_queries, discovery_agent, get
+from tests.agent.listeners import count_blocked_queries, discovery_agent, get
 from tests.ports import reserve_port, reserve_ports
 from tests.programs import need
 from tests.waiting import eventually

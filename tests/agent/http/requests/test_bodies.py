@@ -8,7 +8,7 @@ import pytest
 
 from coterie.agent.http.requests.bodies import to_json_key, to_json_value
 from coterie.cli.demo.cluster import Agent
-from tests.agent.http.requests import assert_problem, http_request, raw_exchange, request_value
+from tests.agent.http.calling import assert_problem, http_request, raw_exchange, request_value
 from tests.waiting import until
 
 

@@ -12,7 +12,7 @@ from coterie.agent.access import tokens
 from coterie.crdt import OverLimit
 from coterie.node import ConfigError, internal_api
 from coterie.node.configuration import service_definitions as definitions
-from tests.agent.discovery.listeners import discovery_agent
+from tests.agent.listeners import discovery_agent
 from tests.node.trio_nodes import config, until_seen
 from tests.waiting import eventually
 
