@@ -13,7 +13,7 @@ export function Convergence({ live, agreement, history }) {
       ? "There are no other members to replicate to."
       : `${allOf(running, "running member")} have all data.`;
   return html`<section class="panel convergence">
-    <header><h2>Convergence</h2><span class="mono soft" title="Digest of the data. Members with the same data have the same digest.">
+    <header><h2>Convergence</h2><span class="mono soft" title="Digest of the replicated data, excluding sharded maps and entries with a TTL. Members with equal digests have seen the same updates.">
       ${live.digest.slice(0, 12)}</span></header>
     <p>${summary}</p>
     <div class="squares" aria-hidden="true">
