@@ -11,6 +11,18 @@ MIN_FREE_BYTES = 100 * 2**20
 
 MAX_LISTED_NAMES = 8
 
+CHECKED_EVENTS = (
+    "certificate.expiring",
+    "certificate.expired",
+    "data.behind",
+    "data.lost",
+    "network.small_mtu",
+    "secret.outdated",
+)
+"""Log events that no finding quotes, because a dedicated check covers their cause. Some of these
+checks have the name of their event.
+"""
+
 
 class Finding(NamedTuple):
     """A problem and a suggested fix."""

@@ -190,6 +190,7 @@ def test_debug_bundle_redacts_user_data_in_findings(
 ) -> None:
     unredacted = [
         Finding("command.failed", "3 s ago: the command `my-command` for the query 'my-topic' …"),
+        Finding("data.lost", "data was lost with web-2"),
         Finding("disk", "/data has 3 MiB left"),
         Finding("other", "1 min ago: my-value is odd"),
         Finding("settings", "on_event: the command 'my-command' for 'my-topic' is not there"),
@@ -200,6 +201,7 @@ def test_debug_bundle_redacts_user_data_in_findings(
     with zipfile.ZipFile(tmp_path / "a.zip") as packed:
         findings = json.loads(packed.read("coterie-debug/doctor.json"))["findings"]
     assert [(each["check"], each["what"]) for each in findings] == [
+        ("data.lost", "data was lost with web-2"),
         ("disk", "/data has 3 MiB left"),
         ("settings", "on_event"),
     ]
