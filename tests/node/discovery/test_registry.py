@@ -181,6 +181,8 @@ async def test_instances_and_checks_per_member_are_limited(monkeypatch):
             a.services.register("web-1", check={"ttl": "1m"})
         with pytest.raises(OverLimit, match="limit is reached"):
             a.services.add_check("web-1", {"ttl": "1m"})
+        replacement = {"id": "service:web-0:1", "ttl": "3m"}
+        assert a.services.add_check("web-0", replacement) == "service:web-0:1"
 
 
 async def test_services_survive_a_restart_with_a_data_directory(tmp_path):
