@@ -50,8 +50,8 @@ tombstone of a delete. Two kinds of expiry also *hide* writes, which still repli
 
 **Ownership.** `Store` applies changes, and reports each change to its parts, which the constructor
 lists. Some parts have an inbox for these reports, such as `hashes.changed` and the `queues`: the
-store adds keys, and whoever does the work removes them. Code outside `crdt` may read the store and
-empty its queues, but assigns no attribute.
+store adds keys, and the code that does the work removes them. Code outside `crdt` may read the
+store and empty its queues, but assigns no attribute.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Maps changes in the member table to the events that applications receive.
 
 The table holds one *claim* per member: a signed SWIM statement of its state, address, tags and
-role. The *epoch* in a claim rises with every restart, so a restarted member joins anew. Small tags
+role. The *epoch* in a claim rises with every restart, so a restarted member joins again. Small tags
 are *inline* in the claim. For large tags, the claim has only a hash, and they are fetched later.
 """
 
