@@ -37,10 +37,13 @@ from .write_messages import STORED, WriteRequest, parse_confirmation, parse_writ
 COMPLETE_REPLICA_HEDGES = 8
 """For how many hedge delays an otherwise confirmed write waits for a complete replica."""
 
-ACK_MARGIN_NS = 3 * MIN_HEDGE_DELAY_NS
+MIN_ACK_MARGIN_NS = 3 * MIN_HEDGE_DELAY_NS
 """How long before its deadline a write stops waiting for a complete replica, so that the
-acknowledgment still reaches the originator in time.
+acknowledgment still reaches the originator in time. A slow network needs a longer margin.
 """
+
+MAX_ACK_MARGIN_NS = 2 * SECOND
+"""The margin follows the slowest member, which must not prevent the wait for all writes."""
 
 MAX_LAG_WAIT_NS = 3 * SECOND
 """How long a write waits for lagging replicas after enough members have confirmed it."""
@@ -213,13 +216,16 @@ class WriteReplicator:
             return
         deadline = job.origin.deadline
         job.lag_deadline = job.lag_deadline or min(now + MAX_LAG_WAIT_NS, deadline)
-        wait_until = deadline - ACK_MARGIN_NS
-        may_wait = now < wait_until and job.hedges < COMPLETE_REPLICA_HEDGES
-        if may_wait and self._awaits_complete_replica(job):
-            # The next hedge checks again. On a slow link, it may be due too late or not at all.
-            if (self._timers.deadline(job) or deadline) > wait_until:
-                self._timers.set(job, wait_until, partial(self._hedge, job))
-            return
+        if job.hedges < COMPLETE_REPLICA_HEDGES and self._awaits_complete_replica(job):
+            # The wait can overrun by one hedge delay, and the originator's deadline is a round trip
+            # earlier than it appears here.
+            margin = MIN_HEDGE_DELAY_NS + self._membership.rtt.round_timeout()
+            wait_until = deadline - min(max(margin, MIN_ACK_MARGIN_NS), MAX_ACK_MARGIN_NS)
+            if now < wait_until:
+                # The next hedge checks again. On a slow link, it may be due too late or not at all.
+                if (self._timers.deadline(job) or deadline) > wait_until:
+                    self._timers.set(job, wait_until, partial(self._hedge, job))
+                return
         job.has_responded = True
         self._timers.stop(job)
         response = [STORED, *job.dot, job.applied and job.applied.result]
