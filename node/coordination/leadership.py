@@ -80,8 +80,6 @@ class Candidate:
         if type(name) is not str:
             raise TypeError(f"the election name must be a str, got {type(name).__name__}")
         self.majority = majority
-        self.has_resigned = False
-        """Whether `resign` has been called."""
         self._on_lost = lost
         self._on_changed = changed
         self._updated = trio.Event()
@@ -104,7 +102,6 @@ class Candidate:
 
     def resign(self) -> None:
         """Step down as leader, or withdraw from the election."""
-        self.has_resigned = True
         self._on_lost = lambda: None
         # A node that has left has already given up its leadership.
         with suppress(NodeClosed):

@@ -121,6 +121,19 @@ def test_leased_candidates_lead_in_succession(agents, topic):
     until(lambda: http_request(one, "GET", f"/v1/leaders/{topic}")[0] == 404)
 
 
+def test_candidate_that_closed_without_leading_can_still_be_deleted(agents, topic):
+    one, _ = agents
+    with Client(one.http) as first, Client(one.http) as second:
+        leading = first.hold("v1", "leaders", topic)
+        assert next(leading)["kind"] == "leading"
+        query = {"candidate": "b", "linger": "30s"}
+        with second._open_response("POST", ("v1", "leaders", topic), query) as response:
+            assert response.status == 200
+        # The agent notices the closed connection while it serves this request.
+        ok(one, "GET", f"/v1/leaders/{topic}")
+        ok(one, "DELETE", f"/v1/leaders/{topic}/b")
+
+
 def test_candidate_that_reconnects_while_it_lingers_leads_again(agents, topic):
     one, _ = agents
     for _ in range(2):
