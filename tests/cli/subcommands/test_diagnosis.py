@@ -193,6 +193,7 @@ def test_debug_bundle_redacts_user_data_in_findings(
         Finding("data.lost", "data was lost with web-2"),
         Finding("disk", "/data has 3 MiB left"),
         Finding("other", "1 min ago: my-value is odd"),
+        Finding("services", "my-service is critical", "run `coterie services list my-service`"),
         Finding("settings", "on_event: the command 'my-command' for 'my-topic' is not there"),
     ]
     monkeypatch.setattr(diagnosis, "_diagnose", lambda _: diagnosis._offline_report(unredacted))
@@ -203,8 +204,10 @@ def test_debug_bundle_redacts_user_data_in_findings(
     assert [(each["check"], each["what"]) for each in findings] == [
         ("data.lost", "data was lost with web-2"),
         ("disk", "/data has 3 MiB left"),
+        ("services", "services"),
         ("settings", "on_event"),
     ]
+    assert "my-" not in json.dumps(findings)
 
 
 def test_debug_bundle_is_written_without_agent(tmp_path: Path, capsys: Output) -> None:
