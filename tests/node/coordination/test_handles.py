@@ -38,6 +38,24 @@ async def test_presence_removal_in_a_batch_sees_the_earlier_changes_of_the_batch
         assert lobby.data("bo") == ["laptop"]
 
 
+async def test_rolled_back_batch_leaves_a_member_with_its_former_presence_entries():
+    async with Node(config("a")) as node:
+        lobby = node.presence("lobby")
+        lobby.add("ann")
+        with suppress(LookupError), node.batch():
+            lobby.remove("ann")
+            lobby.add("bo")
+            raise LookupError
+        with node.batch():
+            lobby.add("cy")
+            lobby.remove("cy")
+        assert list(lobby) == ["ann"]
+        # A member restores only its own entries after a long partition.
+        presences = node._runtime.peer.presences
+        await eventually(lambda: len(presences._map) == 1)
+        assert [*presences._local_entries] == [*presences._map]
+
+
 async def test_presence_changes_reach_another_member():
     async with Node(config("a")) as a, Node(config("b", join=[str(a.address)])) as b:
         await until_converged(a, b)
