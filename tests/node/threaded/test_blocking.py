@@ -11,6 +11,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import Future
 from contextlib import nullcontext
 from functools import partial
 from types import SimpleNamespace
@@ -33,6 +34,7 @@ from coterie.node import (
     SyncTimeout,
 )
 from coterie.node.threaded import process
+from coterie.node.threaded.blocking import wait_for_result
 from tests.node.threaded_nodes import config
 from tests.waiting import until
 
@@ -513,3 +515,14 @@ def test_exit_handler_waits_for_a_bounded_time(monkeypatch, a):
     process.leave_all()
     assert a.phase == "running"
     assert os.getpid()
+
+
+def test_call_that_finishes_just_after_its_timeout_returns_its_result():
+    class LateFuture(Future):
+        def result(self, timeout=None):
+            if timeout is not None:
+                self.set_result("done")
+                raise TimeoutError
+            return super().result()
+
+    assert wait_for_result(LateFuture(), 1) == "done"
