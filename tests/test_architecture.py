@@ -45,6 +45,8 @@ def violations_in(root: Path, **sources: str) -> list[str]:
         ("gossip__peer", "self._store.frozen = True", "assigns an attribute of the store"),
         ("node__node", "x = peer.store.queues.unsent = {}", "assigns an attribute of the store"),
         ("gossip__peer", "store.timed_names[key] = name", "assigns an attribute of the store"),
+        ("gossip__peer", "store.timed_names.pop(key)", "assigns an attribute of the store"),
+        ("gossip__peer", "del self._store.entries[key]", "assigns an attribute of the store"),
         ("sim__driver", "setattr(store, name, 1)", "assigns an attribute of the store"),
         ("tests__test_a", "from tests.test_b import until", "imports from a test module"),
         ("crdt__loose", "", "move the module to a layer"),
