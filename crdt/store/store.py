@@ -3,10 +3,14 @@
 **Data model.** Every update has a unique ID, its *dot*: `(replica, counter)`. The store's *causal
 context* is the set of dots that it has seen. All values share that context and one table,
 `entries`, which maps each key to its live writes. A key with its writes is a *leaf*: a set element,
-a map entry, or one writer's part of a counter. The key starts with the name and type of its value.
+a map entry, or one writer's *part* of a counter. The key starts with the encoded name of its value
+and one byte for the type.
+
 The base class, `Kernel`, owns the table and the context, and merges them. It applies every update
 as a `Change`, which is atomic even if an exception interrupts it. A key that arrived ahead of other
-updates also has an *extra context*: the dots that count as seen for this key alone.
+updates also has an *extra context*: the dots that count as seen for this key alone. `prune` drops
+the extra contexts that the store's context has caught up with.
+
 A write is `(stamp, replica, counter, payload)`, and a *span* of dots is `(replica, first, last)`.
 
 **Replication.** The store does no I/O. It produces and consumes messages, whose decoded form is a
@@ -163,6 +167,17 @@ class Store(Kernel):
     """
 
     def __init__(self, replica: str, clock: HybridClock) -> None:
+        # Besides `entries`, `context` and `extra_contexts`, these fields are inherited:
+        #
+        #     expiries          The index of the writes that have a TTL.
+        #     timed_names       The names that have a deadline, by the key prefix before the type.
+        #     lanes             Names the counter parts that this replica writes, if set.
+        #     join_count        Counts merges, so that counters know when to recompute their caches.
+        #     _pending_change   The update that is being applied, which an interrupt must complete.
+        #     _base_context     The snapshot for the fast path of `write`, or None if outdated.
+        #
+        # The data types also call the callbacks `before_access`, `before_write`, `confirm_absence`
+        # and `replica_of` on the kernel. The methods under "Setup" describe them.
         super().__init__(replica, clock, StoreSchema)
         self._lock: MutationLock | None = MutationLock()
 
@@ -189,7 +204,9 @@ class Store(Kernel):
         self.hashes = LeafHashes(self, self.removals, self.abort_open_batch)
         """The hashes for range sync. Code that modifies a leaf must add it to `hashes.changed`."""
         self.range_merger = RangeMerger(self, self.hashes)
-        """Merges the key ranges that arrive in a range sync."""
+        """Merges the key ranges that arrive in a range sync. Its `progress` is None outside a range
+        sync, and its `newcomer_keys` is None except in the first range sync of a new member.
+        """
         self.update_log = UpdateLog(self, self.range_merger, self.queues)
         self.log = self.update_log.keys
         """The key that each logged update has changed, by replica and counter."""
@@ -337,7 +354,11 @@ class Store(Kernel):
         self.timed_names.pop(prefix, None)
 
     def enable_lanes(self) -> LaneWriter:
-        """Make counters use *lanes*, so that a new process can continue the parts of an old one."""
+        """Make counters use lanes, so that a new process can continue the parts of an old one.
+
+        A *lane* is the exclusive right to write one part of every counter. The store reports
+        changed keys to `lanes`, in case they revive a part that was removed from an unowned lane.
+        """
         self.lanes = LaneWriter(self.replica)
         return self.lanes
 
@@ -434,7 +455,8 @@ class Store(Kernel):
             return entry, counter, base, replaced
         span, queues = (replica, counter, counter), self.queues
         try:
-            # After an interrupt, `complete_pending_change` repeats the write from this record.
+            # After an interrupt, `complete_pending_change` repeats the write from this tuple, which
+            # stands in for a `Change`.
             self._pending_change = key, entry, counter, base
             self.entries[key] = entry
             self.context._vector[replica] = self.last_counter = counter
@@ -479,7 +501,10 @@ class Store(Kernel):
 
     @mutator(if_reentrant=RUN_INLINE)
     def remove(self, keys: Sequence[bytes]) -> bool:
-        """Remove the observed writes of `keys` in one change. Return whether there were any."""
+        """Remove the observed writes of `keys` in one change. Return whether there were any.
+
+        Other replicas see the removal atomically only if it fits in a batch.
+        """
         existing = [key for key in dict.fromkeys(keys) if key in self.entries or key in self.hidden]
         if existing:
             self.write_many(*self.plan_removal(existing), as_batch=len(existing) <= MAX_BATCH_KEYS)
@@ -526,6 +551,15 @@ class Store(Kernel):
 
     # Batches. The block writes to the tables directly, so that it can read its own writes. At the
     # end, the store rolls the writes back, and reapplies their net effect as a single change.
+    #
+    #     open_batch    is_aborted    Meaning
+    #     set           False         The block is running.
+    #     set           True          The writes were rolled back, and further local writes fail.
+    #     None          True          The node had to write. The block fails when it ends.
+    #     None          False         The batch has ended, or was rolled back at its end.
+    #
+    # `Block.has_exited` is a wrapper's report that the block has ended. `OpenBatch.has_exited` is
+    # also true if the block's frame is gone without such a report.
 
     @contextmanager
     def run_batch(self, block: Block) -> Iterator[None]:
@@ -682,7 +716,10 @@ class Store(Kernel):
         return data
 
     def range_sync_summary(self) -> bytes:
-        """Encode the context and the latest batches, both of which a range sync client needs."""
+        """Encode the context and each replica's latest batch, for the client of a range sync.
+
+        Key ranges do not reveal batches, so the client's own messages will depend on these.
+        """
         if latest := self.batches.latest():
             return encode(STORE, Fragment({}, self.context, batches=latest), relative=True)
         return self.summary()
@@ -730,6 +767,7 @@ class Store(Kernel):
             return False
         self.clock.observe(stamps(fragment))
         if self.range_merger.progress is not None:
+            # A delayed message must not bring back what the range sync has already removed.
             self.range_merger.check_late_writes(fragment)
         return super().join(fragment)
 
@@ -789,7 +827,7 @@ class Store(Kernel):
         )
 
     def remove_tombstones(self, keys: Iterable[bytes]) -> None:
-        """Remove the counter parts among `keys` that are fully reset."""
+        """Remove those `keys` that are only tombstones: counter parts that a reset has emptied."""
         if reset := [key for key in keys if key in self.entries and not self.is_visible(key)]:
             self.write_many((), reset)
 
@@ -950,6 +988,7 @@ class Store(Kernel):
         """
         self.records.load(records, prefix)
         self.prune()
+        # Any member may create a baseline, because its peers fetch an unknown baseline by its ID.
         if self.context.width > MAX_CONTEXT_WIDTH:
             self.use_baseline(self.context.as_baseline())
 
@@ -1054,7 +1093,8 @@ class Store(Kernel):
         return super()._draft()
 
     def _join_leaves(self, fragment: Fragment) -> bool:
-        # A span of a single dot is only a dependency, not a batch.
+        # Log the new batches that this message delivers. A batch has at least two dots, so a span
+        # of a single dot only says that the message depends on its replica's dots up to that dot.
         self._plan.batches = [
             (replica, first, last)
             for replica, first, last in fragment.batches
@@ -1091,7 +1131,8 @@ class Store(Kernel):
 
     def _drop_extra(self, key: bytes) -> None:
         if key not in self.extra_contexts or not has_compact_record(self, key):
-            # The key's record on disk must be rewritten without the context, or deleted.
+            # The key's record on disk includes the extra context, unless it has the short form for
+            # a single write. Queue the key without a new dot, to rewrite or delete that record.
             add_spans(self.queues.unsaved, key, [])
         super()._drop_extra(key)
         if key in self.hashes.invisible:

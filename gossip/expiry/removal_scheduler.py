@@ -3,17 +3,25 @@
 A *name* identifies a replicated value, and `Node.expire` gives it a deadline. When the deadline
 passes, a replicated *cutoff* lists the earlier writes. These writes are at first only *hidden* from
 readers, because an *extension*, which moves the deadline, may still be on its way. A member
-*confirms* the cutoff once the deadline has certainly passed, which forbids further extensions. A
-confirmed cutoff is *irrevocable* once no extension can apply, and its writes are then removed.
+*confirms* the cutoff once the clocks of other members agree that the deadline has passed. A member
+that has the confirmation makes no further extension, but may have made one earlier. The cutoff is
+therefore *irrevocable* only once all members have the confirmation and their earlier writes have
+arrived, or once the application has written to the name again. Its writes are then removed.
+
+A name can expire repeatedly, so its `ExpiredName` has several `cutoffs`, by time. `latest` is the
+last one that applies, and `expired_at` is its time. `ExpiredNames` owns these states. It
+*refreshes* a state that is *stale*, because time or an update may have changed it.
 
 `RemovalSteps.advance` takes these steps, and returns what the next step needs:
 
     Wait.CONFIRMATION   The deadline must certainly have passed. Retry with a backoff.
-    Wait.STABILITY      All members must have certain updates, the name's *barrier*. Poll for that.
+    Wait.STABILITY      The name's barrier must become stable. Poll for that.
     Wait.NEXT_SLICE     More keys are left. Continue as soon as other work has had a turn.
     Wait.NOTHING        The removal is over.
 
-An update is *stable* once all members have it.
+The *barrier* is the causal context that `RemovalSteps` recorded after its previous step, and a new
+cutoff clears it. Updates are *stable* once all members have them. Replication reports such updates
+as `declared_stable`, but stops counting a member that has been absent for too long.
 
 The live full member with the lowest name takes each step. (A *full member* is any member but an
 observer, which takes no work.) The other members step in after a delay, whose only purpose is to
@@ -106,8 +114,9 @@ class RemovalScheduler:
         if state.barrier is None:
             self._unstable.pop(name, None)
         if self._hidden.has_replaced_parts(prefix) and state.latest and state.latest.is_irrevocable:
-            # A merge has overwritten expired totals of a counter. Only this member may know them,
-            # so it must reset them itself.
+            # A counter stores the running total of each writer, and a merge has replaced an expired
+            # total with a later one that includes it. Only this member may know the expired amount,
+            # so it must subtract that amount itself.
             self._to_remove.set(name, now)
         elif name not in self._unstable:
             at = now + self._takeover_delay(name, self._hidden.estimate_keys(prefix))
@@ -132,10 +141,12 @@ class RemovalScheduler:
         self._release_stable_names(now)
         budget, store, names = MAX_EXPIRED_KEYS_PER_SLICE, self._store, self._names
         while budget > 0 and (name := self._to_remove.pop_due(now)) is not None:
+            # Looking at a name costs as much as removing this many keys.
             budget -= KEYS_PER_NAME
             if names.is_stale(name):
                 names.refresh(name)
                 self._reschedule(name)
+            # The removal starts only once the store has hidden all keys of the name.
             if name not in names.expired or self._hidden.has_pending_keys(data_prefix(name)):
                 self._reschedule(name)
                 continue
@@ -167,7 +178,8 @@ class RemovalScheduler:
     def _update_grace_period(self, name: str, state: ExpiredName, now: int) -> None:
         cutoff_time, ends_at = self._grace_periods.get(name, (None, now))
         if cutoff_time != state.expired_at:
-            # The writer of an overdue deadline may have a slow clock, and needs time to correct it.
+            # If the deadline passed long ago, its writer may have a slow clock, and needs time to
+            # correct the deadline.
             if self._age(name) > OVERDUE_THRESHOLD_NS and state.expired_at in state.cutoffs:
                 ends_at = now + OVERDUE_GRACE_NS
             self._grace_periods[name] = GracePeriod(state.expired_at, ends_at)
@@ -186,6 +198,7 @@ class RemovalScheduler:
         """
         expired = self._names.expired
         if len(expired) > MAX_NAMES_FOR_FIRST_MEMBER and (cutoff := expired[name].latest):
+            # The cutoff keeps the write that set its deadline, whose dot names the writer.
             writer, _ = dot_of(cutoff.deadline)
             if writer == self._store.replica:
                 return True

@@ -39,7 +39,8 @@ def store_keys(peer: Peer, target: ErasureTarget) -> list[bytes]:
         # A deadline contains its name, and would also apply to later writes.
         for record in (deadline_key(target.name), cutoffs_key(target.name)):
             keys += peer.store.keys(record) if target.is_prefix else [record]
-    # An empty prefix matches internal names too, but shards need their state to be erased.
+    # An empty prefix matches internal names too. Keep the state of sharding, because the erasure of
+    # the sharded maps relies on it.
     return [key for key in keys if not key.startswith(SHARDING_STATE_PREFIX)]
 
 
