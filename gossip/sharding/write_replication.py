@@ -39,11 +39,8 @@ COMPLETE_REPLICA_HEDGES = 8
 
 MIN_ACK_MARGIN_NS = 3 * MIN_HEDGE_DELAY_NS
 """How long before its deadline a write stops waiting for a complete replica, so that the
-acknowledgment still reaches the originator in time. A slow network needs a longer margin.
+acknowledgment still reaches the originator in time. A slow link needs a longer margin.
 """
-
-MAX_ACK_MARGIN_NS = 2 * SECOND
-"""The margin follows the slowest member, which must not prevent the wait for all writes."""
 
 MAX_LAG_WAIT_NS = 3 * SECOND
 """How long a write waits for lagging replicas after enough members have confirmed it."""
@@ -55,6 +52,7 @@ MAX_LAGGING_WRITES = 65536
 class Originator(NamedTuple):
     """The member that waits for the outcome of a write."""
 
+    name: str
     deadline: int
     respond: Respond
 
@@ -217,10 +215,7 @@ class WriteReplicator:
         deadline = job.origin.deadline
         job.lag_deadline = job.lag_deadline or min(now + MAX_LAG_WAIT_NS, deadline)
         if job.hedges < COMPLETE_REPLICA_HEDGES and self._awaits_complete_replica(job):
-            # The wait can overrun by one hedge delay, and the originator's deadline is a round trip
-            # earlier than it appears here.
-            margin = MIN_HEDGE_DELAY_NS + self._membership.rtt.round_timeout()
-            wait_until = deadline - min(max(margin, MIN_ACK_MARGIN_NS), MAX_ACK_MARGIN_NS)
+            wait_until = deadline - self._ack_margin(job.origin)
             if now < wait_until:
                 # The next hedge checks again. On a slow link, it may be due too late or not at all.
                 if (self._timers.deadline(job) or deadline) > wait_until:
@@ -232,6 +227,18 @@ class WriteReplicator:
         if not job.confirmed.issuperset(job.targets):
             response.append(self._begin_lag_wait(job, now))
         job.origin.respond(response, now)
+
+    def _ack_margin(self, origin: Originator) -> int:
+        """Return how long before its deadline `origin` must be sent the acknowledgment.
+
+        The deadline here is the arrival of the request plus its timeout, so the margin must cover
+        the way of the request as well as the way of the response.
+        """
+        if origin.name == self._membership.me.name:
+            return MIN_ACK_MARGIN_NS
+        rtt = self._membership.rtt
+        round_trip = rtt.distance(origin.name) or rtt.timeout(origin.name)
+        return max(MIN_ACK_MARGIN_NS, MIN_HEDGE_DELAY_NS + 2 * round_trip)
 
     def _awaits_complete_replica(self, job: ReplicationJob) -> bool:
         """Return whether no complete replica has confirmed the write, although one is likely to."""
