@@ -20,8 +20,9 @@ Does removing an entry need permission?
     Taken over       No             Unless it is taken over again    Unless it is taken over again
     Only imported    No             If the copy only imported it     No
 
-A replica is *taken over again* if this restore also uses `take_rights`, and the backup comes from
-the cluster that the replica belonged to.
+A replica is *local* if it ran in this cluster. It is *taken over again* if this restore also uses
+`take_rights`, and the backup comes from the cluster in which the replica ran, or from a lost
+cluster that had itself taken the replica over.
 
 Clusters have no ID, and several may share a name and a secret, so the source is inferred from the
 members and replicas that the backup mentions.
@@ -87,19 +88,15 @@ class Provenance:
         self._backup_imports = backup_imports
         self._is_takeover = is_takeover
 
-        # The evidence, as sets of replica IDs.
+        # The evidence, as sets of replica IDs. "There" is the cluster that took the backup.
         self._members = {replica_name(claim.extensions) for claim in claims}
-        """The latest replica of each known member."""
-        self._local = self._members | (_replicas_in(store.context) - self._imports.replicas)
-        """The replicas of this cluster's present and former processes."""
-        self._in_backup = _replicas_in(backup_context) | backup_imports.replicas
-        """All replicas that the backup mentions."""
-        self._local_to_backup = self._in_backup - backup_imports.replicas
-        """The replicas that ran in the backup's own cluster."""
-        self._newer_in_backup = {replica for replica, _, _ in backup_context.beyond(store.context)}
+        """The latest replica of each known member of this cluster."""
+        self._known_there = _replicas_in(backup_context) | backup_imports.replicas
+        """The replicas that ran there, or that were imported there."""
+        self._ran_there = self._known_there - backup_imports.replicas
+        self._newer_there = {replica for replica, _, _ in backup_context.beyond(store.context)}
         """The replicas of which the backup has writes that this member lacks."""
-        if not manifest and self._has_unrecorded_imports():
-            self._local -= self._in_backup
+        self._ran_here = self._find_local_replicas(has_manifest=bool(manifest))
 
         # The conclusions.
         self.source = (
@@ -108,7 +105,7 @@ class Provenance:
         self._is_from_replaced_cluster = self._has_replaced_backup_cluster()
         self._new_imports = self._find_new_imports()
         remaining = {replica_name(claim.extensions) for claim in claims if claim.state is not LEFT}
-        self.is_member_behind = _overlap(remaining, self._newer_in_backup)
+        self.is_member_behind = _overlap(remaining, self._newer_there)
         """Whether the backup has seen writes of this cluster that this member has not."""
 
     @property
@@ -128,20 +125,25 @@ class Provenance:
         )
 
     def _is_write_protected(self, writer: str, counter: int, backup_context: CausalContext) -> bool:
-        # The ID of a shard's writer starts with the ID of a replica, which has a fixed length.
+        # A writer is a replica ID of fixed length, followed by a shard's suffix if it writes to a
+        # shard, and by an alias suffix if a selective restore has brought the write here. The
+        # imports list bare replica IDs, whereas the backup's context lacks only the alias suffix.
         replica = writer[: len(self._store.replica)]
         is_from_copy = self.source is Source.COPY
         is_imported = replica in self._imports.replicas or replica in self._new_imports.replicas
         if not is_imported:
-            # A backup can remove a write that it lacks, for example if it brings an expired
-            # deadline for the whole name (`Node.expire`).
-            return is_from_copy or (original_replica(writer), counter) not in backup_context
+            # Row "Local". A backup can remove a write that it lacks, for example if it brings an
+            # expired deadline for the whole name (`Node.expire`).
+            backup_lacks_write = (original_replica(writer), counter) not in backup_context
+            return is_from_copy or backup_lacks_write
         if replica in self._imports.taken_over:
+            # Row "Taken over".
             return not self._is_taken_over_again(replica)
-        # This cluster may have been rebuilt from a backup without a takeover, and so needs
-        # protection from its copies. But a copy that has taken over is the new primary.
+        # Row "Only imported". This cluster may have been rebuilt from a backup without a takeover,
+        # and so needs protection from its copies. But a copy that has taken over is the primary.
         theirs = self._backup_imports
-        return is_from_copy and replica in theirs.replicas and replica not in theirs.taken_over
+        is_only_imported_there = replica in theirs.replicas and replica not in theirs.taken_over
+        return is_from_copy and is_only_imported_there
 
     def _is_taken_over_again(self, replica: str) -> bool:
         """Return whether this restore is a takeover of the cluster that `replica` belonged to."""
@@ -149,7 +151,7 @@ class Provenance:
         was_inherited = (
             self._is_from_replaced_cluster and replica in self._backup_imports.taken_over
         )
-        return self._is_takeover and (replica in self._local_to_backup or was_inherited)
+        return self._is_takeover and (replica in self._ran_there or was_inherited)
 
     # Where the backup comes from. In each list of rules, the first match decides.
 
@@ -161,52 +163,55 @@ class Provenance:
         ]
         names_current_run = any(saved == current for saved, current in epochs)
         names_earlier_run = any(saved < current for saved, current in epochs)
-        has_only_local_writers = self._local_to_backup <= self._local
-        owned = self._local | self._imports.taken_over
+        has_only_local_writers = self._ran_there <= self._ran_here
+        owned = self._ran_here | self._imports.taken_over
         return _first_match(
             (names_current_run, Source.THIS_CLUSTER),
             (names_earlier_run and has_only_local_writers, Source.THIS_CLUSTER),
             # A known directory with an unknown run or unknown writers is a copied directory.
             (bool(epochs), Source.COPY),
             # An unknown cluster has the writes of a member, or has imported this cluster's data.
-            (_overlap(self._members, self._in_backup), Source.COPY),
+            (_overlap(self._members, self._known_there), Source.COPY),
             (_overlap(owned, self._backup_imports.replicas), Source.COPY),
         )
 
     def _source_by_replicas(self) -> Source:
         """Classify a backup of release 0.4.0 or earlier, which has no manifest."""
-        newer = self._newer_in_backup
+        newer = self._newer_there
         return _first_match(
             # Everything that the backup would add was written by this cluster's members.
             (bool(newer) and newer <= self._members, Source.THIS_CLUSTER),
             # This may also be this cluster's own backup, but `COPY` is the safe guess.
-            (_overlap(self._local, self._in_backup), Source.COPY),
+            (_overlap(self._ran_here, self._known_there), Source.COPY),
         )
 
-    def _has_unrecorded_imports(self) -> bool:
-        """Return whether a release that recorded no imports has restored the same cluster before.
+    def _find_local_replicas(self, *, has_manifest: bool) -> set[str]:
+        """Return the replicas of this cluster's present and former processes.
 
-        In that case, the backup has newer writes of a replica that appears to be local, but no
-        write of any known member. That replica must therefore have run in another cluster.
+        Old releases recorded no imports, so the replicas that they restored appear to be local. An
+        old backup exposes this if it has newer writes of such a replica, but no write of any known
+        member. The backup's replicas must then have run in another cluster.
         """
-        has_member_writes = _overlap(self._members, self._in_backup)
-        return _overlap(self._local, self._newer_in_backup) and not has_member_writes
+        local = self._members | (_replicas_in(self._store.context) - self._imports.replicas)
+        if has_manifest or _overlap(self._members, self._known_there):
+            return local
+        return local - self._known_there if _overlap(local, self._newer_there) else local
 
     def _has_replaced_backup_cluster(self) -> bool:
         """Return whether the backup is from a lost cluster that this cluster took over earlier."""
-        has_local_writes = _overlap(self._local, self._in_backup)
-        return _overlap(self._local_to_backup, self._imports.taken_over) and not has_local_writes
+        has_local_writes = _overlap(self._ran_here, self._known_there)
+        return _overlap(self._ran_there, self._imports.taken_over) and not has_local_writes
 
     # What to record for later restores.
 
     def _find_new_imports(self) -> Imports:
         old, new = self._imports, Imports()
         if not self.is_own:
-            new.replicas = self._in_backup - self._local - old.replicas
+            new.replicas = self._known_there - self._ran_here - old.replicas
         # A takeover extends to the processes that appear only in the lost cluster's later backups.
         if self._is_takeover or self._is_from_replaced_cluster:
             imported = old.replicas | new.replicas
-            new.taken_over = (self._in_backup & imported) - old.taken_over
+            new.taken_over = (self._known_there & imported) - old.taken_over
         return new
 
     def record_imports(self) -> None:

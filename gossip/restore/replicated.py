@@ -6,12 +6,14 @@ undoes those with new writes, if the caller asked for `undelete` or `overwrite`.
 
 A *leaf* is a store key with its concurrent writes. An entry, as the application sees it, is one
 leaf, except that a counter has a leaf for each writer's part. Throughout this module, `live` refers
-to the store, `saved` to the backup, and `merged` to their join.
+to the store, `saved` to the backup, and `merged` to their join. An entry's `Content` is what a
+reader sees: a tuple of its values, or None if the entry is absent.
 
 A *name* identifies a value, and may have a *deadline* at which the whole value expires. Its
 *cutoffs* record which writes have expired. A *section* is the key prefix of one value, and
 *internal* maps hold the protocol's own state. A *selective* restore covers the names in
-`options.only`.
+`options.only`. It cannot adopt the backup's causal context, because the saved writes to all other
+names would then count as seen, and so as removed. `BackupJoin` therefore renames the saved dots.
 
 A backup comes from this cluster, from a *copy* (a cluster that got this cluster's data from a
 backup or a copied disk), or from an unrelated cluster. `Provenance` infers the source from the
@@ -253,8 +255,8 @@ class StoreRestore:
         for name in self._options.only or ():
             if name in self.sharded_names or was_restored(store.context, encode_key(name)):
                 tally.found.add(name)
-        leaves = (leaf for _, _, leaves in self._joined_ranges() for leaf in leaves)
-        for index, (key, group) in enumerate(groupby(leaves, lambda leaf: entry_key(leaf.key))):
+        all_leaves = (leaf for _, _, leaves in self._joined_ranges() for leaf in leaves)
+        for index, (key, group) in enumerate(groupby(all_leaves, lambda leaf: entry_key(leaf.key))):
             # The deadlines sort before the names that they belong to.
             if key.startswith(DEADLINES_SECTION):
                 self._merged_deadlines[name_of(key)] = self._deadline_in(key, next(group).merged)
@@ -264,43 +266,58 @@ class StoreRestore:
                 yield
 
     def _preview_entry(self, key: bytes, leaves: list[LeafVersions], tally: Tally) -> None:
-        """Count one entry, from what a reader sees of it before and after the restore."""
+        """Count the entry `key`, from what a reader sees of it before and after the restore."""
         name, clock, options = name_of(key), self._store.clock, self._options
+        live, saved, merged = self._unexpired_leaves(key, leaves)
+        if options.only is not None and (saved or merged != live):
+            tally.found.add(name)
+        # Equal leaves have equal content, which need not be computed again.
+        before = content_of(key, live, clock) if live else None
+        after_merge = before if merged == live else content_of(key, merged, clock)
+        in_backup = after_merge if saved == merged else content_of(key, saved, clock)
+        if before is not None and self._needs_permission(key, live, merged, after_merge):
+            tally.protected[name] += 1
+        is_rewritten = saved and (options.undelete or options.overwrite)
+        after = self._preview_rewrite(key, merged, saved, tally) if is_rewritten else after_merge
+        if name in self._merged_deadlines:
+            tally.count(*self._add_deadlines(name, before, after, in_backup))
+        else:
+            tally.count(before, after, in_backup)
+
+    def _unexpired_leaves(
+        self, key: bytes, leaves: list[LeafVersions]
+    ) -> tuple[Leaves, Leaves, Leaves]:
+        """Return the live, the saved and the merged leaves of an entry, without expired writes."""
         live = {leaf.key: leaf.live for leaf in leaves if leaf.live}
-        saved = self._expiries.unexpired(
-            key, {leaf.key: leaf.saved for leaf in leaves if leaf.saved}
-        )
-        merged = self._expiries.unexpired(
-            key, {leaf.key: leaf.merged for leaf in leaves if leaf.merged}
-        )
+        saved = {leaf.key: leaf.saved for leaf in leaves if leaf.saved}
+        merged = {leaf.key: leaf.merged for leaf in leaves if leaf.merged}
+        # Leave out the writes that have expired according to the backup.
+        saved, merged = self._expiries.unexpired(key, saved), self._expiries.unexpired(key, merged)
         # Leave out the writes that this member hides because their name has expired.
         if (hidden := self._store.hidden.names.get(first_component(key))) is not None:
             live, merged = uncovered(live, hidden.bounds), uncovered(merged, hidden.bounds)
-        if options.only is not None and (saved or merged != live):
-            tally.found.add(name)
-        # A content of None means that the entry is absent. Equal leaves reuse the result.
-        before = content_of(key, live, clock) if live else None
-        after = before if merged == live else content_of(key, merged, clock)
-        in_backup = after if saved == merged else content_of(key, saved, clock)
-        if before is not None and self._needs_permission(key, live, merged, after):
-            tally.protected[name] += 1
-        if saved and (options.undelete or options.overwrite):
-            rewrite = self._plan_rewrite(key, merged, saved)
-            after = rewrite.content
-            if rewrite.problem:
-                tally.add_problem(name, rewrite.problem)
-            # Raise now if the rewrite would exceed a limit, before anything has changed.
-            if writes := [(leaf, payloads[0], 0) for leaf, payloads in rewrite.writes.items()]:
-                self._store.check_writes(writes)
-        # A change of the name's deadline counts as a change of each of its entries.
-        if name in self._merged_deadlines:
-            saved_deadline = self._saved_deadlines.get(name)
-            before = self._with_deadline(before, self._live_deadline(name))
-            in_backup = self._with_deadline(in_backup, saved_deadline)
-            is_rewritten = in_backup is not None and self._rewrites_deadline(name)
-            deadline = saved_deadline if is_rewritten else self._merged_deadlines[name]
-            after = self._with_deadline(after, deadline)
-        tally.count(before, after, in_backup)
+        return live, saved, merged
+
+    def _preview_rewrite(self, key: bytes, merged: Leaves, saved: Leaves, tally: Tally) -> Content:
+        """Return the content of the entry `key` after the rewrite, and count any problem."""
+        rewrite = self._plan_rewrite(key, merged, saved)
+        if rewrite.problem:
+            tally.add_problem(name_of(key), rewrite.problem)
+        # Raise now if the rewrite would exceed a limit, before anything has changed.
+        if writes := [(leaf_key, payloads[0], 0) for leaf_key, payloads in rewrite.writes.items()]:
+            self._store.check_writes(writes)
+        return rewrite.content
+
+    def _add_deadlines(
+        self, name: str, before: Content, after: Content, in_backup: Content
+    ) -> tuple[Content, Content, Content]:
+        """Append to each content its deadline, so that a new deadline counts as a changed entry."""
+        saved_deadline = self._saved_deadlines.get(name)
+        before = self._with_deadline(before, self._live_deadline(name))
+        in_backup = self._with_deadline(in_backup, saved_deadline)
+        is_rewritten = in_backup is not None and self._rewrites_deadline(name)
+        deadline = saved_deadline if is_rewritten else self._merged_deadlines[name]
+        return before, self._with_deadline(after, deadline), in_backup
 
     def _needs_permission(self, key: bytes, live: Leaves, merged: Leaves, after: Content) -> bool:
         """Return whether the merge removes writes that only `allow_removals` lets it remove."""
@@ -322,9 +339,9 @@ class StoreRestore:
             return [*live.values()]
         return [
             entry
-            for leaf, entry in live.items()
-            if leaf not in merged
-            or (kind is PNCounter and reset_total(merged[leaf]) > reset_total(entry))
+            for leaf_key, entry in live.items()
+            if leaf_key not in merged
+            or (kind is PNCounter and reset_total(merged[leaf_key]) > reset_total(entry))
         ]
 
     # The merge.
@@ -338,8 +355,8 @@ class StoreRestore:
         for span, fragment, leaves in self._joined_ranges():
             entries = {leaf.key: leaf.merged for leaf in leaves if leaf.merged}
             # A key context has the dots that count as seen for one key alone. A selective restore
-            # cannot reuse it, because such a restore renames the saved dots. With their original
-            # names, the saved writes to all other values would count as seen, and so as removed.
+            # cannot reuse it, because such a restore renames the saved dots. The new key context
+            # lists the live writes instead, so that the store drops those that `merged` lacks.
             key_contexts = {
                 key: fragment.key_contexts[key]
                 if self._options.only is None
@@ -360,19 +377,12 @@ class StoreRestore:
         if not (self._options.undelete or self._options.overwrite):
             return
         store = self._store
-        leaves = (
-            leaf
-            for _, fragment in ranges(self._chunks())
-            for leaf in sorted(fragment.entries.items())
-        )
         previous_name = None
-        for index, (key, group) in enumerate(groupby(leaves, lambda leaf: entry_key(leaf[0]))):
-            saved = {leaf: entry for leaf, entry in group if self.is_included(leaf, entry)}
-            saved = self._expiries.unexpired(key, saved)
+        for index, (key, saved) in enumerate(self._saved_entries()):
             if saved and not key.startswith(INTERNAL_KEY_PREFIX):
                 store.before_access(name_of(key))
-                keys = store.keys(key) if leaf_type(key) in COUNTER_TYPES else [key]
-                live = {leaf: store.entries.get(leaf, ()) for leaf in keys}
+                leaf_keys = store.keys(key) if leaf_type(key) in COUNTER_TYPES else [key]
+                live = {leaf_key: store.entries.get(leaf_key, ()) for leaf_key in leaf_keys}
                 rewrite = self._plan_rewrite(key, live, saved)
                 if rewrite.writes or rewrite.amount:
                     store.before_write(name_of(key))
@@ -385,16 +395,27 @@ class StoreRestore:
             if index % RESTORE_SLICE_ENTRIES == 0:
                 yield
 
-    def _plan_rewrite(self, key: bytes, live: Leaves, saved: Leaves) -> Rewrite:
+    def _saved_entries(self) -> Iterator[tuple[bytes, Leaves]]:
+        """Yield the key of each entry in the backup, with the leaves that may be restored."""
+        fragments = (fragment for _, fragment in ranges(self._chunks()))
+        items = (item for fragment in fragments for item in sorted(fragment.entries.items()))
+        for key, group in groupby(items, lambda item: entry_key(item[0])):
+            saved = {
+                leaf_key: writes for leaf_key, writes in group if self.is_included(leaf_key, writes)
+            }
+            yield key, self._expiries.unexpired(key, saved)
+
+    def _plan_rewrite(self, key: bytes, current: Leaves, saved: Leaves) -> Rewrite:
+        """Plan the writes that turn the `current` leaves of an entry back into the `saved` ones."""
         store, undelete, overwrite = self._store, self._options.undelete, self._options.overwrite
         has_expired = self._has_passed(self._saved_deadlines.get(name_of(key))) or (
             key in saved and all(is_expired(write[PAYLOAD], store.clock) for write in saved[key])
         )
         if has_expired:
-            current = content_of(key, live, store.clock)
-            is_wanted = undelete if current is None else overwrite
-            return Rewrite(current, problem=EXPIRED if is_wanted else "")
-        return plan_rewrite(store, key, live, saved, undelete=undelete, overwrite=overwrite)
+            content = content_of(key, current, store.clock)
+            is_wanted = undelete if content is None else overwrite
+            return Rewrite(content, problem=EXPIRED if is_wanted else "")
+        return plan_rewrite(store, key, current, saved, undelete=undelete, overwrite=overwrite)
 
     # The deadlines of names, in milliseconds.
 
