@@ -1,27 +1,25 @@
 """Decides which member takes the next step in the removal of an expired name, and when.
 
-A *name* identifies a replicated value, and `Node.expire` gives it a deadline. When the deadline
-passes, a replicated *cutoff* lists the earlier writes. These writes are at first only *hidden* from
-readers, because an *extension*, which moves the deadline, may still be on its way. A member
-*confirms* the cutoff once the clocks of other members agree that the deadline has passed. A member
-that has the confirmation makes no further extension, but may have made one earlier. The cutoff is
-therefore *irrevocable* only once all members have the confirmation and their earlier writes have
-arrived, or once the application has written to the name again. Its writes are then removed.
+`Node.expire` gives a replicated value, which is identified by its *name*, a deadline. The value
+cannot simply be deleted on time, because another member may just have extended the deadline. The
+value goes through these stages instead, with a wait before each further step:
 
-A name can expire repeatedly, so its `ExpiredName` has several `cutoffs`, by time. `latest` is the
-last one that applies, and `expired_at` is its time. `ExpiredNames` owns these states. It
-*refreshes* a state that is *stale*, because time or an update may have changed it.
+    Stage                                                       The next step waits for
+    ---------------------------------------------------------   -----------------------------------
+    1. The deadline passes. Readers no longer see the writes,   `Wait.CONFIRMATION`: other members'
+       and a replicated *cutoff* lists them.                    clocks have passed the deadline too.
+    2. The cutoff is *confirmed*, which forbids extensions.     `Wait.STABILITY`
+    3. No extension has arrived: the cutoff is *irrevocable*.   `Wait.NEXT_SLICE`: other work has
+       The writes are removed, a slice at a time.               had a turn.
+    4. All writes are removed.                                  `Wait.STABILITY`
+    5. The cutoff is removed.                                   `Wait.NOTHING`
 
-`RemovalSteps.advance` takes these steps, and returns what the next step needs:
+`RemovalSteps.advance` takes one step, and returns the wait. This module only implements the waits.
+`Wait.STABILITY` lasts until all members have the name's *barrier*, which is the causal context
+after the previous step.
 
-    Wait.CONFIRMATION   The deadline must certainly have passed. Retry with a backoff.
-    Wait.STABILITY      The name's barrier must become stable. Poll for that.
-    Wait.NEXT_SLICE     More keys are left. Continue as soon as other work has had a turn.
-    Wait.NOTHING        The removal is over.
-
-The *barrier* is the causal context that `RemovalSteps` recorded after its previous step, and a new
-cutoff clears it. Updates are *stable* once all members have them. Replication reports such updates
-as `declared_stable`, but stops counting a member that has been absent for too long.
+A name can expire repeatedly, so its state (`ExpiredName`) has several cutoffs. Only the `latest`
+matters here, whose time is `expired_at`.
 
 The live full member with the lowest name takes each step. (A *full member* is any member but an
 observer, which takes no work.) The other members step in after a delay, whose only purpose is to
@@ -77,7 +75,8 @@ class RemovalScheduler:
 
     Args:
         is_behind: Returns whether this member is catching up, and may thus lack an extension.
-        reschedule: Asks the owner to call `schedule` or `cancel` for a name again.
+        reschedule: Asks the owner to call `schedule` or `cancel` for a name again. The owner does
+            so later, not within this call.
     """
 
     def __init__(
@@ -106,6 +105,7 @@ class RemovalScheduler:
         self._unstable: OrderedDict[str, None] = OrderedDict()
         """The expired names that wait for their barriers, oldest barrier first."""
         self._grace_periods: dict[str, GracePeriod] = {}
+        """Has an entry for every name from `schedule` until `cancel`."""
 
     def schedule(self, name: str, now: int) -> None:
         """Queue the next step for the expired `name`, whose state may have changed."""
@@ -114,9 +114,9 @@ class RemovalScheduler:
         if state.barrier is None:
             self._unstable.pop(name, None)
         if self._hidden.has_replaced_parts(prefix) and state.latest and state.latest.is_irrevocable:
-            # A counter stores the running total of each writer, and a merge has replaced an expired
-            # total with a later one that includes it. Only this member may know the expired amount,
-            # so it must subtract that amount itself.
+            # A counter stores the running total of each writer. If a total of 5 has expired, and a
+            # merge replaces it with 7, the counter must read 2. Possibly no other member has seen
+            # the 5, so this member subtracts it at once, without waiting for its turn.
             self._to_remove.set(name, now)
         elif name not in self._unstable:
             at = now + self._takeover_delay(name, self._hidden.estimate_keys(prefix))
@@ -139,10 +139,12 @@ class RemovalScheduler:
     def run_slice(self, now: int) -> None:
         """Take the steps that are due, up to the budget of one slice."""
         self._release_stable_names(now)
+        self._keep_stability_advancing()
         budget, store, names = MAX_EXPIRED_KEYS_PER_SLICE, self._store, self._names
         while budget > 0 and (name := self._to_remove.pop_due(now)) is not None:
             # Looking at a name costs as much as removing this many keys.
             budget -= KEYS_PER_NAME
+            # Time or an update may have changed the state since the name was queued.
             if names.is_stale(name):
                 names.refresh(name)
                 self._reschedule(name)
@@ -179,8 +181,8 @@ class RemovalScheduler:
         cutoff_time, ends_at = self._grace_periods.get(name, (None, now))
         if cutoff_time != state.expired_at:
             # If the deadline passed long ago, its writer may have a slow clock, and needs time to
-            # correct the deadline.
-            if self._age(name) > OVERDUE_THRESHOLD_NS and state.expired_at in state.cutoffs:
+            # correct the deadline. A deadline without a cutoff leaves nothing to confirm.
+            if self._age(name) > OVERDUE_THRESHOLD_NS and state.latest is not None:
                 ends_at = now + OVERDUE_GRACE_NS
             self._grace_periods[name] = GracePeriod(state.expired_at, ends_at)
 
@@ -220,6 +222,7 @@ class RemovalScheduler:
         state = self._names.expired.get(name)
         if state is None or state.barrier is None:
             return False
+        # Replication declares the updates stable that all members have.
         if not self._store.collector.declared_stable.covers(state.barrier):
             return False
         # Stability eventually ignores absent members. If they are the majority, it proves nothing.
@@ -231,17 +234,23 @@ class RemovalScheduler:
         return name if name is not None and self._is_stable(name) else None
 
     def _release_stable_names(self, now: int) -> None:
+        """Queue the next step of each name whose barrier has become stable."""
         for _ in range(MAX_EXPIRED_KEYS_PER_SLICE):
             if (name := self._first_stable()) is None:
                 break
             del self._unstable[name]
             self._to_remove.set(name, now + self._takeover_delay(name))
+
+    def _keep_stability_advancing(self) -> None:
+        """Repeat a replicated write if a name waits for stability while the log is empty.
+
+        Replication computes stability only while the log has an update, so the wait would not end.
+        """
         store = self._store
         if (
             self._unstable
             and not store.log
             and not store.collector.declared_stable.covers(store.context)
         ):
-            # Stability is computed only while the log has an update, so repeat a write.
             name = next(iter(self._unstable))
             store.write(*self._deadlines.cutoffs_write(name, self._deadlines.cutoffs(name)))
