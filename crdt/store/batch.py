@@ -118,8 +118,8 @@ class OpenBatch:
         self._task = block.caller()
 
     @property
-    def has_exited(self) -> bool:
-        """Whether the block has ended. After an interrupt, the batch may still be open."""
+    def is_abandoned(self) -> bool:
+        """Whether the block has ended, although an interrupt may have left the batch open."""
         return self.block.has_exited or self._token() is None
 
     def rollback(self) -> Change:

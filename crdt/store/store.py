@@ -11,7 +11,8 @@ as a `Change`, which is atomic even if an exception interrupts it. A key that ar
 updates also has an *extra context*: the dots that count as seen for this key alone. `prune` drops
 the extra contexts that the store's context has caught up with.
 
-A write is `(stamp, replica, counter, payload)`, and a *span* of dots is `(replica, first, last)`.
+A write is `(stamp, replica, counter, payload)`, and a *span* of dots is `(replica, first, last)`. A
+write is *live* until an update replaces or removes it, and its dot is *dead* afterwards.
 
 **Replication.** The store does no I/O. It produces and consumes messages, whose decoded form is a
 `Fragment`: some leaves with the sender's context. Updates reach a peer in three ways:
@@ -50,7 +51,7 @@ tombstone of a delete. Two kinds of expiry also *hide* writes, which still repli
 * A write with a TTL is marked as expired, and stays in `entries`. Its key is *overdue* from the
   expiry time until the node has got around to marking it.
 * When the deadline of a whole name passes (`Node.expire`), `hidden` moves the name's writes from
-  `entries` to `removals`, where no reader looks.
+  `entries` to `removals`, where no reader looks. These are the only live writes outside `entries`.
 
 **Ownership.** `Store` applies changes, and reports each change to its parts, which the constructor
 lists. Some parts have an inbox for these reports, such as `hashes.changed` and the `queues`: the
@@ -416,6 +417,10 @@ class Store(Kernel):
 
         This is the hot path. In the common case it performs the steps of `_apply` and `_notify`
         inline, which is three times faster than building a `Change`. A test compares both paths.
+
+        Returns:
+            The key's new writes, the dot's counter, the previous context and the replaced writes.
+            From these, the caller can build the write's *delta*: a small CRDT with only this write.
         """
         base, replica = self._base_context or self._renew_base_context(), self.replica
         log = self.log.get(replica)
@@ -532,7 +537,7 @@ class Store(Kernel):
             )
         if self.open_batch is not None:
             # The block has exited without cleanup if a second interrupt followed the first.
-            if self.open_batch.has_exited:
+            if self.open_batch.is_abandoned:
                 self._roll_back(self.open_batch)
             else:
                 self.open_batch.check()
@@ -558,8 +563,9 @@ class Store(Kernel):
     #     None          True          The node had to write. The block fails when it ends.
     #     None          False         The batch has ended, or was rolled back at its end.
     #
-    # `Block.has_exited` is a wrapper's report that the block has ended. `OpenBatch.has_exited` is
-    # also true if the block's frame is gone without such a report.
+    # An interrupt can skip the exit of the `with` statement, and leave the batch open. The store
+    # notices that the batch is *abandoned* if the block's frame is gone, or if the node's wrapper
+    # of `batch` has set `Block.has_exited`.
 
     @contextmanager
     def run_batch(self, block: Block) -> Iterator[None]:
@@ -588,7 +594,7 @@ class Store(Kernel):
 
     @property
     def has_batch_exited(self) -> bool:
-        """Whether a batch is open only because an interrupt has skipped the exit of its block."""
+        """Whether a batch is still open although its wrapper has reported the end of the block."""
         return self.open_batch is not None and self.open_batch.block.has_exited
 
     @has_batch_exited.setter
@@ -604,7 +610,7 @@ class Store(Kernel):
         """
         open_batch = self.open_batch
         if open_batch is not None:
-            self._roll_back(open_batch, keep_open=not open_batch.has_exited)
+            self._roll_back(open_batch, keep_open=not open_batch.is_abandoned)
 
     def abort_and_close_batch(self) -> None:
         """Abort any open batch, but accept writes again at once, because the node has to write."""
@@ -923,9 +929,8 @@ class Store(Kernel):
         change, _ = self._reserve_dots(len(removal.kept), self._base_context)
         for counter, (key, payload, stamp) in enumerate(removal.resets, change.first_counter):
             change.leaves[key] = ((stamp, self.replica, counter, payload),)
-        change.removed_keys = removal.keys
-        self._record_local_dots(change)
-        # Every key now has its dot, so the writes that stay can be put back.
+        self._record_local_dots(change, removal.keys)
+        # Every key has a dot, but only the keys without kept writes leave the table.
         change.removed_keys = [key for key in removal.keys if not removal.kept[key]]
         for key, kept in removal.kept.items():
             if kept:
@@ -1012,7 +1017,7 @@ class Store(Kernel):
 
     def _commit(self, change: Change) -> None:
         if change.is_local:
-            self._record_local_dots(change)
+            self._record_local_dots(change, change.removed_keys)
         elif self.timed_names:
             for prefix in dict.fromkeys(map(first_component, change.new_dots)):
                 if prefix in self.timed_names:
@@ -1021,12 +1026,15 @@ class Store(Kernel):
                 self.hidden.before_merge(change.new_dots)
         super()._commit(change)
 
-    def _record_local_dots(self, change: Change) -> None:
-        """Fill in the log entries of a local change or, in a batch, save the state for rollback."""
+    def _record_local_dots(self, change: Change, removed_keys: Sequence[bytes]) -> None:
+        """Give a dot to each written key of a local change, and to each of `removed_keys`.
+
+        In a batch, nothing is logged yet, so save the state of the keys for the rollback instead.
+        """
         replica, first, new_dots = self.replica, change.first_counter, change.new_dots
         for counter, key in enumerate(change.leaves, first):
             new_dots[key] = [(replica, counter, counter)]
-        for counter, key in enumerate(change.removed_keys, first + len(new_dots)):
+        for counter, key in enumerate(removed_keys, first + len(new_dots)):
             new_dots[key] = [(replica, counter, counter)]
             change.removals[key] = ((0, replica, counter, REMOVED),)
         for key in new_dots:
@@ -1106,8 +1114,10 @@ class Store(Kernel):
         self, key: bytes, remote: Entry, key_context: KeyContext, known: CausalContext
     ) -> bool:
         if not remote:
-            # The sender has already collected the garbage that these dots have left.
-            latest = {replica: high for replica, _, high in key_context.covered}
+            # The sender has already collected the garbage of this key, so only dead dots arrive. A
+            # later push of the key must name them, because its receiver may still have the writes.
+            dead_dots = key_context.covered
+            latest = {replica: last for replica, _, last in dead_dots}
             self.short_contexts.on_collected(key, latest.items())
         return super()._join_leaf(key, remote, key_context, known)
 
