@@ -47,7 +47,9 @@ class ErasedParts:
         self._map = maps.open(ERASED_PARTS, self._on_record)
         self._has_new_records = False
         self._obsolete: list[str] = []
-        """The parts whose records can be removed once `_applied` is stable."""
+        """The parts whose records can be removed once `_applied` is stable. Emptying this list
+        restarts the wait, because `_remove_obsolete` then refills it with a newer context.
+        """
         self._applied = CausalContext()
         """The store's context when `_obsolete` was filled. It includes the restored tombstones."""
 
@@ -74,6 +76,7 @@ class ErasedParts:
             store.queues.disable_unchecked_keys()
             self._obsolete = []
             return
+        # The queue is None until the first scan. From then on, the store adds every written key.
         unchecked = store.queues.unchecked_keys
         # A scan of all keys begins only once the previous scan is about to end.
         if unchecked is None or (
@@ -93,7 +96,10 @@ class ErasedParts:
             self._remove_obsolete(owned)
 
     def _check(self, key: bytes) -> None:
-        part = counter_part(key) if SEPARATOR in key and key in self._store.entries else b""
+        """Restore the tombstone of `key` if the key is a counter part that has a record."""
+        if SEPARATOR not in key or key not in self._store.entries:
+            return
+        part = counter_part(key)
         totals = self._writer.erased.get(lane_of(part), {}).get(part.decode())
         if totals is not None and restore_tombstone(self._store, key, *totals):
             # The record must stay until this tombstone is stable too.
