@@ -18,7 +18,7 @@ OTHER = "other"
 RETIRED_EVENTS = frozenset({"http.not_copied"})
 """Event names of earlier releases, which must not be reused."""
 
-USER_FIELDS = frozenset({"command", "mistake", "output", "question", "target", "topic"})
+USER_FIELDS = frozenset({"command", "mistake", "output", "question", "service", "target", "topic"})
 """Fields that may contain user data. `coterie debug` omits them."""
 
 

@@ -162,6 +162,8 @@ def test_debug_bundle_contains_no_secrets_or_data(
 ) -> None:
     agent.client.request("PUT", "v1", "maps", "my-name", "my-key", body='"my-value"')
     agent.client.request("PUT", "v1", "tags", body='{"role": "my-tag"}')
+    # The agent logs that this name is not valid in DNS.
+    agent.client.request("PUT", "v1", "services", "my service", "one", body='{"port": 80}')
     assert run_ok(capsys, "debug", str(tmp_path / "a.tar.gz")) == ""
     assert run_ok(capsys, "debug", str(tmp_path / "a.zip")) == ""
     with tarfile.open(tmp_path / "a.tar.gz") as archive:
@@ -175,7 +177,7 @@ def test_debug_bundle_contains_no_secrets_or_data(
     secret = (agent.directory / "secret").read_bytes().strip()
     for name, text in files.items():
         assert text, name
-        for private in (secret, b"my-name", b"my-key", b"my-value", b"my-tag"):
+        for private in (secret, b"my-name", b"my-key", b"my-value", b"my-tag", b"my service"):
             assert private not in text, name
     assert json.loads(files["settings.json"])["secret"] == "(hidden)"
     assert json.loads(files["names.json"]) == {"map": 1}
