@@ -134,6 +134,25 @@ def test_candidate_that_closed_without_leading_can_still_be_deleted(agents, topi
         ok(one, "DELETE", f"/v1/leaders/{topic}/b")
 
 
+def test_lease_of_a_candidate_that_closed_without_leading_expires(agents, topic):
+    one, _ = agents
+
+    def is_gone_after_closing():
+        query = {"candidate": "b", "linger": "1ms"}
+        with (
+            Client(one.http) as second,
+            second._open_response("POST", ("v1", "leaders", topic), query) as response,
+        ):
+            assert response.status == 200
+        ok(one, "GET", f"/v1/leaders/{topic}")
+        return http_request(one, "DELETE", f"/v1/leaders/{topic}/b")[0] == 404
+
+    with Client(one.http) as first:
+        leading = first.hold("v1", "leaders", topic)
+        assert next(leading)["kind"] == "leading"
+        until(is_gone_after_closing)
+
+
 def test_candidate_that_reconnects_while_it_lingers_leads_again(agents, topic):
     one, _ = agents
     for _ in range(2):
