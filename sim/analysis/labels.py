@@ -286,6 +286,17 @@ def _format_overrides(settings: Health | Faults) -> str:
     return f"has {overrides}" if overrides else ""
 
 
+DELTA_ENDINGS: dict[int, str] = {
+    wire.DeltaEnd.PARTIAL: ", more follow",
+    wire.DeltaEnd.DONE: "",
+    wire.DeltaEnd.MORE_AVAILABLE: ", more available",
+    wire.DeltaEnd.NEEDS_RANGE_SYNC: " unavailable, range sync needed",
+    wire.DeltaEnd.TOO_LARGE: " too large to send",
+    wire.DeltaEnd.PREFERS_RANGE_SYNC: " not sent, range sync preferred",
+}
+"""The end of the label for a response to a pull."""
+
+
 def label_payload(payload: str) -> Label:
     """Return the label for the payload of a `MEMBER`, `HEAR` or `SAY` event."""
     for pattern, (category, template) in PAYLOAD_LABELS.items():
@@ -303,8 +314,7 @@ def describe_message(message: wire.Message) -> str:
             for claim in message.claims
         )
     if isinstance(message, wire.Delta) and message.session:
-        ending = (", more follow", "", ", more available", " unavailable, range sync needed")
-        return f"requested data updates{ending[message.end]}"
+        return f"requested data updates{DELTA_ENDINGS.get(message.end, '')}"
     return MESSAGE_LABELS[type(message)].text.format(message)
 
 
