@@ -1,4 +1,4 @@
-"""Builds and checks the release artifacts, in ``dist`` or a given directory.
+"""Builds and checks the release artifacts, in ``dist`` or a given empty directory.
 
 The wheel is built twice, from this tree and from the sdist, and both builds must be identical. This
 shows that the sdist is complete and the build reproducible. The wheel is then installed from local
@@ -61,11 +61,14 @@ def complete(bill: Path) -> int:
 
 def main(dist: Path) -> None:
     """Build the artifacts, or exit with the command that failed."""
+    if dist == ROOT / "dist":
+        shutil.rmtree(dist, ignore_errors=True)
+    elif dist.exists() and (not dist.is_dir() or any(dist.iterdir())):
+        sys.exit(f"{dist} must be a new or empty directory")
     os.environ["SOURCE_DATE_EPOCH"] = run("git", "log", "-1", "--format=%ct")
     if changed := run("git", "status", "--short"):
         print(f"this is more than the last commit:\n{changed}", file=sys.stderr)
-    shutil.rmtree(dist, ignore_errors=True)
-    dist.mkdir()
+    dist.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         sdist, wheel = build("sdist", ROOT, dist), build("wheel", ROOT, dist)
