@@ -6,7 +6,7 @@ import pytest
 
 from coterie.gossip import Peer
 from tests.gossip.counters.readings import seats
-from tests.gossip.virtual_network import VirtualNetwork, address_of
+from tests.gossip.virtual_network import SECOND, VirtualNetwork, address_of, claim
 
 
 def with_seats(machine: str | None = None) -> tuple[VirtualNetwork, Peer]:
@@ -223,6 +223,14 @@ def test_member_whose_name_was_taken_renames_itself_and_keeps_its_rights() -> No
     after = net.peer("n3", machine="c", recovered=dict(net.disks["n3"]), join=[address_of("n0")])
     net.until(lambda: seats(after).rights == 10, 12)
     assert after.name == "b81e"
+
+
+def test_report_of_a_further_clone_does_not_shorten_the_wait_for_the_first() -> None:
+    net, original = with_seats("web")
+    detector = original.components.clone_detector
+    undecided_until = detector.undecided_until = net.now + 60 * SECOND
+    detector.on_clone_reported(claim("n3"), net.now)
+    assert detector.undecided_until == undecided_until
 
 
 def test_replayed_datagrams_do_not_trigger_clone_detection() -> None:
