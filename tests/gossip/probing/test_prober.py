@@ -59,6 +59,16 @@ def test_departed_members_are_not_probed() -> None:
     assert {name for _, name in harness.probes} == {"b"}
 
 
+@pytest.mark.parametrize(("epoch", "expected"), [(WALL, {"a": False}), (WALL + 1, {})])
+def test_unanswered_probe_is_not_held_against_a_restarted_member(epoch, expected) -> None:
+    harness = ProberHarness("a")
+    harness.run_to_first_probe()
+    harness.membership.apply(claim("a", epoch=epoch), harness.now)
+    while "unanswered" not in outcomes(harness):
+        harness.run_until(harness.timers.next)
+    assert harness.prober.failed_probes() == expected
+
+
 def test_direct_ack_yields_an_rtt_sample_and_no_indirect_probes() -> None:
     harness = ProberHarness("a", "b", "c")
     sequence = harness.run_to_first_probe()
