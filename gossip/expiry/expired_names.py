@@ -45,10 +45,10 @@ from coterie.crdt.store.hidden_writes import OTHER_REPLICAS, bounds_of
 from coterie.gossip.clock_estimates import MIN_CLOCK_STEP_NS
 from coterie.gossip.timing import MILLISECOND, SECOND
 
-from .cutoffs import Cutoff, Cutoffs, decode_cutoffs, expired_writes
+from .cutoffs import Cutoff, decode_cutoffs, expired_writes
 from .deadline_clock import DeadlineClock
 from .deadlines import Deadlines, data_prefix, due_at, is_deadline
-from .expiry_state import ExpiredName, derive_state
+from .expiry_state import ExpiredName, derive_state, was_saved_before
 
 REPORT_PERIOD_NS = 10 * SECOND
 """For this long after a deadline, the cutoffs of other members may be incomplete, so a member also
@@ -82,7 +82,7 @@ class ExpiredNames:
         """
         deadline = self._deadlines.current(name)
         cutoffs = self._deadlines.cutoffs(name)
-        if deadline is not None and _was_saved_before(deadline, cutoffs, saved_at):
+        if deadline is not None and was_saved_before(deadline, cutoffs, saved_at):
             self.upcoming[name] = (deadline,)
             self._store.watch_name(data_prefix(name), name)
         if cutoffs:
@@ -233,13 +233,3 @@ class ExpiredNames:
         losers = [write for write in writes if write[:PAYLOAD] < deadline[:PAYLOAD]]
         held = chain(self._hidden.writes(data_prefix(name)), losers, [deadline])
         return Cutoff(deadline, bounds_of(held))
-
-
-def _was_saved_before(deadline: Write, cutoffs: Cutoffs, saved_at: int | None) -> bool:
-    """Return whether all writes to a name that were loaded from the disk precede `deadline`."""
-    cutoff = cutoffs.get(deadline[PAYLOAD])
-    # A write after the deadline is always saved together with a cutoff.
-    if cutoff is None or cutoff.is_retracted:
-        return True
-    # A cutoff can also arrive early, from a member that is leaving or has a faster clock.
-    return saved_at is not None and saved_at < due_at(deadline) and not cutoff.is_confirmed

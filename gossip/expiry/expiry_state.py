@@ -171,3 +171,16 @@ def is_superseded(cutoff: Cutoff, deadlines: Entry) -> bool:
         for write in deadlines
         if not is_deadline(write) or write[PAYLOAD] > cutoff.time
     )
+
+
+def was_saved_before(deadline: Write, cutoffs: Cutoffs, saved_at: int | None) -> bool:
+    """Return whether all writes to a name in a saved state precede its `deadline`.
+
+    `cutoffs` are the saved cutoffs of the name, and `saved_at` is the time of the save, if known.
+    """
+    cutoff = cutoffs.get(deadline[PAYLOAD])
+    # A write after the deadline is always saved together with a cutoff.
+    if cutoff is None or cutoff.is_retracted:
+        return True
+    # A cutoff can also arrive early, from a member that is leaving or has a faster clock.
+    return saved_at is not None and saved_at < due_at(deadline) and not cutoff.is_confirmed

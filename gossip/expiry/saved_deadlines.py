@@ -9,7 +9,8 @@ regardless of any extension of the deadline.
 A member that learns of a deadline after it has passed cannot tell which writes preceded it, so the
 merge of an old backup would bring back expired data. The saved state itself can tell, because a
 write after a deadline is always saved together with a cutoff. If the state has a deadline without a
-cutoff, all of its writes to that name are earlier, and this module adds them to a cutoff.
+cutoff, or was saved before the deadline, all of its writes to that name are earlier, and this
+module adds them to a cutoff.
 
 A *leaf* is a store key with its concurrent writes, latest first. A `Fragment` is a set of leaves.
 """
@@ -25,6 +26,7 @@ from coterie.crdt.store.hidden_writes import bounds_of, uncovered
 
 from .cutoffs import Cutoff, Cutoffs, decode_cutoffs, expired_writes
 from .deadlines import CUTOFFS_SECTION, DEADLINES_SECTION, Deadlines, due_at, is_deadline
+from .expiry_state import was_saved_before
 
 
 class SavedDeadlines:
@@ -59,8 +61,11 @@ class SavedDeadlines:
         bounds = expired_writes(cutoffs, max(passed, default=-1))
         return uncovered(leaves, bounds)
 
-    def on_merged(self, fragment: Fragment) -> None:
-        """Add the writes in `fragment` whose saved deadline has passed to the target's cutoffs."""
+    def on_merged(self, fragment: Fragment, saved_at: int | None) -> None:
+        """Add the writes in `fragment` whose saved deadline has passed to the target's cutoffs.
+
+        `saved_at` is a time by which the whole state had been saved, if that is known.
+        """
         live, now = Deadlines(self._target), self._target.clock.current_time()
         overdue: defaultdict[bytes, list[Write]] = defaultdict(list)
         for key, entry in fragment.entries.items() if self._deadlines else ():
@@ -72,5 +77,5 @@ class SavedDeadlines:
             time = saved[0][PAYLOAD]
             # The target may have extended or cancelled the saved deadline, and then keeps the data.
             is_known = time in (*live.cutoffs(name), *(w[PAYLOAD] for w in live.writes(name)))
-            if is_known and time not in self._cutoffs.get(prefix, ()):
+            if is_known and was_saved_before(saved[0], self._cutoffs.get(prefix, {}), saved_at):
                 live.add_cutoff(name, Cutoff(saved[0], bounds_of([*writes, *saved])))

@@ -88,11 +88,14 @@ def has_counter_rights(records: Mapping[bytes, bytes]) -> bool:
     return any(c.rights_of(replica) for c in counters if c is not None for replica in replicas)
 
 
-def key_ranges(source: Store, target: Store) -> Iterator[tuple[Range, Fragment]]:
+def key_ranges(
+    source: Store, target: Store, saved_at: int | None = None
+) -> Iterator[tuple[Range, Fragment]]:
     """Yield all of `source` in consecutive key ranges, for a merge into `target`.
 
     The caller must merge each range before it takes the next. The generator then records in
-    `target` which of the merged writes have expired under a deadline in `source`.
+    `target` which of the merged writes have expired under a deadline in `source`. For that, it
+    needs `saved_at`, the time of the commit that `source` was loaded from.
     """
     if source.context.baseline is not NO_BASELINE:
         target.learn_baseline(source.context.baseline)
@@ -114,4 +117,4 @@ def key_ranges(source: Store, target: Store) -> Iterator[tuple[Range, Fragment]]
         fragment = Fragment(entries, source.context, key_contexts)
         deadlines.read(fragment)
         yield bounds, fragment
-        deadlines.on_merged(fragment)
+        deadlines.on_merged(fragment, saved_at)

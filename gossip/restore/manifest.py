@@ -1,4 +1,4 @@
-"""The manifest of a backup, which tells who took the backup and how many entries it holds.
+"""The manifest of a backup, which tells who took the backup, when, and how many entries it holds.
 
 The manifest is the last chunk before the MAC. It poses as the causal context of an empty fragment,
 which releases up to 0.4.0 ignore. Their own backups have no manifest.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from coterie.crdt import CausalContext
 from coterie.crdt.core.codec import encode
+from coterie.crdt.core.context import MAX_COUNTER
 from coterie.crdt.core.fragment import Fragment
 from coterie.crdt.store.formats import STORE, decode_fragment
 from coterie.gossip.identity import directory_id
@@ -15,6 +16,7 @@ from coterie.gossip.peer import Peer
 
 ENTRIES_PREFIX = "manifest entries="
 MEMBER_PREFIX = "manifest member="
+TIME_FIELD = "manifest time="
 
 MAX_MANIFEST_MEMBERS = 32
 
@@ -24,7 +26,8 @@ def encode_manifest(peer: Peer, entries: int) -> bytes:
     membership = peer.components.shared.membership
     running = [membership.me, *membership.others()][:MAX_MANIFEST_MEMBERS]
     members = [(MEMBER_PREFIX + directory_id(claim.key), 1, claim.epoch) for claim in running]
-    fields = CausalContext([(f"{ENTRIES_PREFIX}{entries};", 1, 1), *members])
+    finished_at = TIME_FIELD, 1, min(max(1, peer.store.clock.current_time()), MAX_COUNTER)
+    fields = CausalContext([(f"{ENTRIES_PREFIX}{entries};", 1, 1), finished_at, *members])
     return encode(STORE, Fragment({}, fields))
 
 
@@ -37,3 +40,10 @@ def manifest_members(chunk: bytes) -> dict[str, int]:
         for field, _, epoch in decode_fragment(chunk).known.spans()
         if field.startswith(MEMBER_PREFIX)
     }
+
+
+def manifest_time(chunk: bytes) -> int | None:
+    """Return when the backup was finished, or None if `chunk` is no manifest with a time."""
+    if TIME_FIELD.encode() not in chunk:
+        return None
+    return decode_fragment(chunk).known.last(TIME_FIELD) or None

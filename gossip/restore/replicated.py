@@ -66,7 +66,7 @@ from coterie.gossip.sharding.names import NAMES_SECTION, registered_name
 from coterie.gossip.timing import MILLISECOND
 
 from .imports import IMPORTS_SECTION, Imports
-from .manifest import manifest_members
+from .manifest import manifest_members, manifest_time
 from .options import RestoreOptions
 from .provenance import Provenance, Source
 from .report import EXPIRED, Tally
@@ -144,6 +144,7 @@ class StoreRestore:
         self.known = CausalContext()
         """The causal context of the backup."""
         self._manifest: dict[str, int] = {}
+        self._saved_at: int | None = None
         self.imports = Imports()
         self.sharded_names: list[str] = []
         self._saved_deadlines: dict[str, int | None] = {}
@@ -180,6 +181,7 @@ class StoreRestore:
 
     def _read_manifest(self, chunk: bytes) -> bytes:
         self._manifest |= manifest_members(chunk)
+        self._saved_at = manifest_time(chunk) or self._saved_at
         return chunk
 
     # Joining.
@@ -366,9 +368,8 @@ class StoreRestore:
                 and self.is_included(key, fragment.entries.get(key, ()))
             }
             yield span, Fragment(entries, known, key_contexts)
-            self._expiries.on_merged(
-                Fragment({each.key: each.saved for each in leaves if each.saved})
-            )
+            saved = Fragment({leaf.key: leaf.saved for leaf in leaves if leaf.saved})
+            self._expiries.on_merged(saved, self._saved_at)
 
     # The rewrite.
 

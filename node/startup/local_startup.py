@@ -29,6 +29,7 @@ import trio
 from coterie.crdt import Store
 from coterie.gossip import Address, Peer
 from coterie.gossip.lifecycle import saved_state
+from coterie.gossip.persistence import Persistence
 from coterie.gossip.sharding.shard_numbers import all_shards
 from coterie.node.concurrency.node_lock import uninterrupted
 from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
@@ -171,18 +172,19 @@ class LocalStartup:
     async def _merge(self, path: Path, apply: Apply) -> None:
         """Merge the store of the subdirectory `path` in slices, like a backup."""
 
-        def load() -> Store:
+        def load() -> tuple[Store, int | None]:
             with gc_paused():
-                return saved_state.load_store(read_snapshot(path, self._disk_keys))
+                records = read_snapshot(path, self._disk_keys)
+                return saved_state.load_store(records), Persistence(records).save_time()
 
         try:
-            source = await run_in_thread_or_inline(load)
+            source, saved_at = await run_in_thread_or_inline(load)
         except RECOVERY_ERRORS as error:
             self._warn_unreadable(path, error)
             return
         if self._peer.store.context.covers(source.context):
             return
-        ranges = saved_state.key_ranges(source, self._peer.store)
+        ranges = saved_state.key_ranges(source, self._peer.store, saved_at)
         restore = self._peer.begin_restore()
         while not apply(restore.begin):
             # A download from a member (a range sync) blocks the merge, and may never finish.

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from coterie.crdt import GCounter
+from coterie.gossip.expiry.deadlines import Deadlines
 from coterie.gossip.restore.manifest import manifest_members
 from coterie.gossip.restore.provenance import Provenance
 from coterie.node import BackupError, Config, Node, RestoreReport, internal_api
@@ -155,6 +156,25 @@ async def test_overdue_deadline_in_a_backup_ends_only_the_saved_writes(path, onl
             node.counter("quota").increment()
             await trio.sleep(60)
             assert node.counter("quota").value == 1
+
+
+@pytest.mark.parametrize("only", [None, ["cart"]])
+@simulated
+async def test_overdue_deadline_ends_writes_that_followed_a_leavers_early_cutoff(path, only):
+    async with started(1, 2) as (cluster, lost):
+        lost.map("cart")["first"] = 1
+        lost.expire("cart", 1.9)
+        await lost.sync(acks="all", timeout=1)
+        await cluster.leave("n1")
+        assert Deadlines(internal_api.peer(lost).store).cutoffs("cart")
+        lost.map("cart")["second"] = 2
+        await lost.backup(path)
+        assert len(lost.map("cart")) == 2
+        async with started(2) as (_, node):
+            await trio.sleep(60)
+            await node.restore(path, only=only)
+            await trio.sleep(60)
+            assert node.names() == {}
 
 
 @simulated
