@@ -47,7 +47,7 @@ from coterie.gossip.timing import MILLISECOND, SECOND
 
 from .cutoffs import Cutoff, decode_cutoffs, expired_writes
 from .deadline_clock import DeadlineClock
-from .deadlines import Deadlines, data_prefix, due_at, is_deadline
+from .deadlines import Deadlines, cutoffs_key, data_prefix, due_at, is_deadline
 from .expiry_state import ExpiredName, derive_state, was_saved_before
 
 REPORT_PERIOD_NS = 10 * SECOND
@@ -96,7 +96,7 @@ class ExpiredNames:
         state = self.expired.get(name)
         if state is None:
             return False
-        if state.hides_arrivals and not self._should_hide_arrivals(state):
+        if state.hides_arrivals and not self._should_hide_arrivals(name, state):
             return True
         latest = state.cutoffs.get(state.expired_at)
         is_rewound = latest is not None and not self._has_passed(latest.deadline, latest, state)
@@ -159,7 +159,7 @@ class ExpiredNames:
     def _hide(self, name: str, prefix: bytes, state: ExpiredName) -> None:
         """Adopt `state`, and select the writes that it hides."""
         bounds, replica = expired_writes(state.cutoffs, state.expired_at), self._store.replica
-        state.hides_arrivals = self._should_hide_arrivals(state)
+        state.hides_arrivals = self._should_hide_arrivals(name, state)
         if state.hides_arrivals:
             # Hide all writes of other replicas, but only the expired local writes.
             bounds = {OTHER_REPLICAS: MAX_COUNTER, replica: bounds.get(replica, 0)}
@@ -197,7 +197,7 @@ class ExpiredNames:
             if marker >= cutoff.deadline[STAMP] and cutoff.deadline not in deadlines
         ]
 
-    def _should_hide_arrivals(self, state: ExpiredName) -> bool:
+    def _should_hide_arrivals(self, name: str, state: ExpiredName) -> bool:
         """Return whether a write that arrives now was probably made before the deadline."""
         latest = state.cutoffs.get(state.expired_at)
         if latest is None:
@@ -210,6 +210,10 @@ class ExpiredNames:
         # A local write also makes the cutoff final, but must not reveal what was hidden until now.
         has_resumed_while_hiding = state.hides_arrivals and self._store.replica in latest.resumed
         if is_deadline_replaced and not has_resumed_while_hiding:
+            return False
+        if has_resumed_while_hiding and cutoffs_key(name) in self._store.removals:
+            # Another member has concurrently finished the removal, and removed the cutoff. That
+            # member no longer knows the deadline, so its new writes will never be in `resumed`.
             return False
         return self._store.clock.current_time() < due_at(latest.deadline) + REPORT_PERIOD_NS
 

@@ -14,7 +14,9 @@ from coterie.gossip.expiry.deadlines import (
     data_prefix,
 )
 from coterie.gossip.expiry.entry_expiry import MAX_EXPIRED_KEYS_PER_SLICE
+from coterie.gossip.expiry.removal_steps import RemovalSteps
 from coterie.gossip.lifecycle.saved_state import key_ranges, load_store
+from coterie.gossip.persistence import Persistence
 from coterie.gossip.timing import SECOND
 from tests.gossip.expiry.clusters import cluster, count, expire, nearly_expired, values
 from tests.gossip.virtual_network import VirtualNetwork, address_of
@@ -510,3 +512,43 @@ def test_new_member_keeps_a_cutoff_whose_writes_it_has_not_downloaded_yet(monkey
     for peer in net.peers.values():
         assert not peer.set("name").value
         assert cutoffs_key("name") not in peer.store.entries
+
+
+def test_write_after_the_removal_is_visible_to_a_member_that_resumed_concurrently(monkeypatch):
+    net, (a, b) = nearly_expired(2)
+    remove_whole_name = RemovalSteps._remove_whole_name
+
+    def cut_and_remove(*arguments):
+        net.cut(["n0"], ["n1"])
+        return remove_whole_name(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(RemovalSteps, "_remove_whole_name", cut_and_remove)
+        net.until(lambda: a.store.removals.get(cutoffs_key("quota")), 8)
+    a.counter("quota").increment(10)
+    b.counter("quota").increment(100)
+    net.heal()
+    net.until(lambda: a.store.context == b.store.context, 3)
+    assert values(net) == {110}
+
+
+def test_overdue_deadline_in_a_merged_directory_ends_writes_after_an_early_cutoff():
+    old, (a, b) = nearly_expired(2)
+    b.leave(old.now)
+    old.until(lambda: b.phase == "left", 0.5)
+    assert a.store.count(CUTOFFS_SECTION)
+    a.map("other")["key"] = 1
+    a.counter("quota").increment(10)
+    old.run(0.3)
+    net = VirtualNetwork(seed=7)
+    peer = net.peer("other")
+    net.run(60)
+    disk = old.disks["n0"]
+    ranges = key_ranges(load_store(disk), peer.store, Persistence(disk).save_time())
+    merge = peer.begin_restore()
+    assert merge.begin()
+    while merge.merge_next_range(ranges):
+        pass
+    merge.end(net.now)
+    net.run(30)
+    assert [*peer.names()] == ["other"]
