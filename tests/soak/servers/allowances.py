@@ -25,7 +25,13 @@ AGREEMENT_TIMEOUT_SECONDS = 30
 SERVER_ERROR_PATTERN = re.compile(
     r"^.* Process 'ForkPoolWorker-\d+' pid:\d+ exited with 'signal 9.*"
     r"|^.* WorkerLostError\('Worker exited prematurely: signal 9.*\n(?:(?!\d{4}-).*\n)+?"
-    r"billiard.exceptions.WorkerLostError.*",
+    r"billiard.exceptions.WorkerLostError.*"
+    r"|^.* WorkerLostError\('Worker exited prematurely: exitcode 0.*\n(?:(?!\d{4}-).*\n)+"
+    r"(?=.* WorkerLostError\('Worker exited prematurely: signal 9)",
     re.MULTILINE,
 )
-"""Matches Celery's reports of a worker that the history has killed, and of that worker's task."""
+"""Matches Celery's reports of a worker that the history has killed, and of that worker's task.
+
+If a second worker is killed before Celery reports the first worker's task, Celery forgets the first
+signal. It then reports that task with exit code 0, directly before the task of the second worker.
+"""
