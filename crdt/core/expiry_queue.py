@@ -1,8 +1,8 @@
 """A queue of keys, sorted by expiry time and then by key.
 
-Unlike a heap, the queue can count the expired keys of one map without visiting them, and never has
-to be rebuilt. Unlike a `SortedList`, it stays valid if an exception interrupts it, because every
-modification is a single list operation.
+Unlike a heap, the queue can count the expired keys of one map without visiting most of them, and
+never has to be rebuilt. Unlike a `SortedList`, it stays valid if an exception interrupts it,
+because every modification is a single list operation.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ write is *live* until an update replaces or removes it, and its dot is *dead* af
    missing a truncated dot, such as a new member, compares hashes of key ranges instead.
 
 Two rules make this correct under message loss, duplication and reordering: a dot enters a context
-only together with its key, and a message carries the entire state of each of its keys.
+only together with its effect, and a message carries the entire state of each of its keys.
 
 **Removals are sent with their key.** The receiver of a key drops every write that the sender knows
 to be removed. Without the removal's own dot, the receiver could end up with the same context as
@@ -443,7 +443,8 @@ class Store(Kernel):
             if writer != replica:
                 self.short_contexts.before_write(key, previous)
                 break
-        # A delta's context omits the baseline, so the delta must then name the writes it replaces.
+        # A delta's context normally covers the replaced writes. But it omits the baseline, so with
+        # a baseline the delta must name those writes.
         replaced = () if self.context._baseline is NO_BASELINE else previous
         if self.open_batch is not None:
             self._check_writable()
@@ -636,13 +637,19 @@ class Store(Kernel):
             self.write_many(writes, removals, as_batch=True)
 
     def _roll_back(self, open_batch: OpenBatch, *, keep_open: bool = False) -> None:
-        """Undo the updates that a batch has made so far. Safe to repeat if interrupted."""
+        """Undo the updates that a batch has made so far. Safe to repeat if interrupted.
+
+        The batch then stays open as aborted if `keep_open` is true, and otherwise has ended.
+        """
         if self.open_batch is not open_batch:
             return
         if not open_batch.is_aborted:
             self._commit(open_batch.rollback())
-        open_batch.is_aborted = keep_open
-        self.open_batch = open_batch if keep_open else None
+        if keep_open:
+            open_batch.is_aborted = True
+        else:
+            open_batch.is_aborted = False
+            self.open_batch = None
 
     # Sending: choosing the keys that a peer needs, and encoding them.
 
@@ -926,6 +933,7 @@ class Store(Kernel):
         """
         self._check_writable()
         self.complete_pending_change()
+        # Each key gets one consecutive dot: first the resets, and then the removed keys.
         change, _ = self._reserve_dots(len(removal.kept), self._base_context)
         for counter, (key, payload, stamp) in enumerate(removal.resets, change.first_counter):
             change.leaves[key] = ((stamp, self.replica, counter, payload),)
@@ -1001,7 +1009,10 @@ class Store(Kernel):
     _leaf_record = leaf_record
 
     # Extensions of the kernel's atomic changes. A `Change` has the new state of some keys, in
-    # `leaves`, `removed_keys` and `removals`, and the dots to log for each key, in `new_dots`.
+    # `leaves`, `removed_keys` and `removals`, and the dots to log for each key, in `new_dots`. Its
+    # `truncated` has the dots that arrive without log entries, and its `range_sync` is set if the
+    # change merges a key range.
+    #
     # `_commit` keeps the change in `_pending_change` while it calls `_apply` and then `_notify`. It
     # repeats both after an exception, so each of their steps must be idempotent.
 
@@ -1141,8 +1152,9 @@ class Store(Kernel):
 
     def _drop_extra(self, key: bytes) -> None:
         if key not in self.extra_contexts or not has_compact_record(self, key):
-            # The key's record on disk includes the extra context, unless it has the short form for
-            # a single write. Queue the key without a new dot, to rewrite or delete that record.
+            # The key's record on disk may include an extra context. Only a key that still has its
+            # extra context, and is saved in the short form for a single write, certainly omits it.
+            # Queue the key without a new dot, to rewrite or delete that record.
             add_spans(self.queues.unsaved, key, [])
         super()._drop_extra(key)
         if key in self.hashes.invisible:

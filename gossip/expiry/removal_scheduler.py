@@ -54,7 +54,7 @@ TAKEOVER_DELAY_PER_ITEM_NS = 2 * MILLISECOND
 """Added to the delay for each expired name, and for each key of the name."""
 
 MAX_NAMES_FOR_FIRST_MEMBER = 250
-"""The member with the lowest name leaves further names to the writers of their deadlines."""
+"""If more names than this have expired, each name is left to the writer of its deadline."""
 
 STABILITY_CHECK_INTERVAL_NS = 250 * MILLISECOND
 

@@ -125,9 +125,8 @@ class Provenance:
         )
 
     def _is_write_protected(self, writer: str, counter: int, backup_context: CausalContext) -> bool:
-        # A writer is a replica ID of fixed length, followed by a shard's suffix if it writes to a
-        # shard, and by an alias suffix if a selective restore has brought the write here. The
-        # imports list bare replica IDs, whereas the backup's context lacks only the alias suffix.
+        # A writer has the form `replica[shard suffix][alias suffix]`, and all replica IDs have the
+        # same length. A selective restore adds the alias suffix, which the backup therefore lacks.
         replica = writer[: len(self._store.replica)]
         is_from_copy = self.source is Source.COPY
         is_imported = replica in self._imports.replicas or replica in self._new_imports.replicas
@@ -166,7 +165,9 @@ class Provenance:
         has_only_local_writers = self._ran_there <= self._ran_here
         owned = self._ran_here | self._imports.taken_over
         return _first_match(
+            # The backup was taken beside a process that is still a member here.
             (names_current_run, Source.THIS_CLUSTER),
+            # That member has restarted since, and the backup's cluster had no unknown process.
             (names_earlier_run and has_only_local_writers, Source.THIS_CLUSTER),
             # A known directory with an unknown run or unknown writers is a copied directory.
             (bool(epochs), Source.COPY),
@@ -193,9 +194,10 @@ class Provenance:
         member. The backup's replicas must then have run in another cluster.
         """
         local = self._members | (_replicas_in(self._store.context) - self._imports.replicas)
-        if has_manifest or _overlap(self._members, self._known_there):
-            return local
-        return local - self._known_there if _overlap(local, self._newer_there) else local
+        has_member_writes = _overlap(self._members, self._known_there)
+        if not has_manifest and _overlap(local, self._newer_there) and not has_member_writes:
+            return local - self._known_there
+        return local
 
     def _has_replaced_backup_cluster(self) -> bool:
         """Return whether the backup is from a lost cluster that this cluster took over earlier."""

@@ -148,7 +148,9 @@ class StoreRestore:
         self.imports = Imports()
         self.sharded_names: list[str] = []
         self._saved_deadlines: dict[str, int | None] = {}
-        self._expiries = SavedDeadlines(store)
+        """The deadline of each name in the backup, or None if the deadline was cancelled."""
+        self._expired_writes = SavedDeadlines(store)
+        """Knows which saved writes have expired, so that the restore does not revive them."""
         self.skipped = 0
         self.gaps = CausalContext()
         """The dots of the skipped values. They stay out of the causal context, so that other
@@ -164,7 +166,7 @@ class StoreRestore:
         """Read the backup's metadata. Raises `CrdtError` if the backup is malformed."""
         for _, fragment in ranges(map(self._read_manifest, self._chunks())):
             self.known = fragment.known
-            self._expiries.read(fragment)
+            self._expired_writes.read(fragment)
             for key, entry in fragment.entries.items():
                 if key.startswith(IMPORTS_SECTION):
                     self.imports.read(key, entry)
@@ -246,10 +248,11 @@ class StoreRestore:
             self.imports,
             is_takeover=self._options.take_rights,
         )
+        # The node keeps running between slices, so the join must read the current context.
         self._join = BackupJoin(
-            CausalContext(self.known.beyond(self.gaps)),
-            lambda: store.context,
-            _encoded_name,
+            known=CausalContext(self.known.beyond(self.gaps)),
+            seen=lambda: store.context,
+            name_of=_encoded_name,
             is_selective=self._options.only is not None,
         )
         # A selected name counts as found if it is sharded or was restored before. Otherwise, the
@@ -294,7 +297,8 @@ class StoreRestore:
         saved = {leaf.key: leaf.saved for leaf in leaves if leaf.saved}
         merged = {leaf.key: leaf.merged for leaf in leaves if leaf.merged}
         # Leave out the writes that have expired according to the backup.
-        saved, merged = self._expiries.unexpired(key, saved), self._expiries.unexpired(key, merged)
+        saved = self._expired_writes.unexpired(key, saved)
+        merged = self._expired_writes.unexpired(key, merged)
         # Leave out the writes that this member hides because their name has expired.
         if (hidden := self._store.hidden.names.get(first_component(key))) is not None:
             live, merged = uncovered(live, hidden.bounds), uncovered(merged, hidden.bounds)
@@ -356,20 +360,26 @@ class StoreRestore:
         known = self._join.context(store.replica)
         for span, fragment, leaves in self._joined_ranges():
             entries = {leaf.key: leaf.merged for leaf in leaves if leaf.merged}
-            # A key context has the dots that count as seen for one key alone. A selective restore
-            # cannot reuse it, because such a restore renames the saved dots. The new key context
-            # lists the live writes instead, so that the store drops those that `merged` lacks.
-            key_contexts = {
-                key: fragment.key_contexts[key]
-                if self._options.only is None
-                else KeyContext(beyond=dots(live + merged))
-                for key, live, _, merged in leaves
-                if key in fragment.key_contexts
-                and self.is_included(key, fragment.entries.get(key, ()))
-            }
-            yield span, Fragment(entries, known, key_contexts)
+            yield span, Fragment(entries, known, self._key_contexts(fragment, leaves))
+            # The range has been merged, so let its writes expire if their deadline has passed.
             saved = Fragment({leaf.key: leaf.saved for leaf in leaves if leaf.saved})
-            self._expiries.on_merged(saved, self._saved_at)
+            self._expired_writes.on_merged(saved, self._saved_at)
+
+    def _key_contexts(self, chunk: Fragment, leaves: list[LeafVersions]) -> dict[bytes, KeyContext]:
+        """Return the dots that count as seen for single keys, beyond the joined context.
+
+        Only a key that was saved with such dots needs them. A selective restore has renamed the
+        saved dots, so it lists the dots of the key's writes instead. The store then accepts the
+        merged writes, and drops the live writes that the join has removed.
+        """
+        contexts = {}
+        for key, live, _, merged in leaves:
+            if key in chunk.key_contexts and self.is_included(key, chunk.entries.get(key, ())):
+                if self._options.only is None:
+                    contexts[key] = chunk.key_contexts[key]
+                else:
+                    contexts[key] = KeyContext(beyond=dots(live + merged))
+        return contexts
 
     # The rewrite.
 
@@ -404,7 +414,7 @@ class StoreRestore:
             saved = {
                 leaf_key: writes for leaf_key, writes in group if self.is_included(leaf_key, writes)
             }
-            yield key, self._expiries.unexpired(key, saved)
+            yield key, self._expired_writes.unexpired(key, saved)
 
     def _plan_rewrite(self, key: bytes, current: Leaves, saved: Leaves) -> Rewrite:
         """Plan the writes that turn the `current` leaves of an entry back into the `saved` ones."""
