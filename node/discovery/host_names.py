@@ -46,8 +46,9 @@ class HostNames:
         try:
             return [str(ip_address(host))]
         except ValueError:
-            host = host.lower().removesuffix(".")
-        if local := resolve_locally(host):
+            host = host.lower()
+        # The lookup keeps a final dot, which turns off the search domains.
+        if local := resolve_locally(host.removesuffix(".")):
             return local
         resolved_at, previous = self._known.get(host, (0.0, []))
         if previous and trio.current_time() < resolved_at + CACHE_SECONDS:

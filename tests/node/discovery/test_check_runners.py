@@ -274,6 +274,14 @@ async def test_checks_share_a_lookup_and_fall_back_to_the_previous_address(http,
     assert requests == ["a.test"] * 2
 
 
+async def test_absolute_name_reaches_dns_with_its_final_dot(stalled_dns):
+    requests, release = stalled_dns
+    release.set()
+    for host in ("db.test.", "shop.internal."):
+        assert await host_names.host_names().addresses(host) == ["127.0.0.1"]
+    assert requests == ["db.test."]
+
+
 async def test_deleted_dns_name_does_not_fall_back_to_the_previous_address(stalled_dns):
     _, release = stalled_dns
     release.set()
