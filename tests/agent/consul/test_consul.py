@@ -437,6 +437,7 @@ async def test_maintenance_is_a_critical_check():
         ("PUT", "agent/check/fail/service:gone", "", 404, "Unknown check ID"),
         ("PUT", "agent/service/deregister/gone", "", 404, "Unknown service ID"),
         ("PUT", "agent/service/register", "{", 400, "invalid JSON"),
+        pytest.param("PUT", "agent/service/register", "[" * 50_000, 400, "invalid JSON", id="deep"),
         ("PUT", "agent/service/register", "[]", 400, "must be an object"),
         ("PUT", "agent/service/register", "{}", 400, "the name of a service must not be empty"),
         ("PUT", "agent/service/register", '{"Name":"x","Address":"0.0.0.0"}', 400, "wildcard"),
