@@ -223,8 +223,8 @@ class ExactLimiter(ExactLimiterBase):
             True if the hits are allowed, or False if no member that responded within `timeout`
             seconds had enough quota left.
         """
-        admitted = self._take_local(key, n)
         await trio.lowlevel.checkpoint_if_cancelled()
+        admitted = self._take_local(key, n)
         if admitted is None:
             return await self._borrow(key, n, timeout)
         await trio.lowlevel.cancel_shielded_checkpoint()

@@ -125,8 +125,9 @@ async def test_exact_limiter_admits_exactly_its_rate():
             await theirs.hit()
         with trio.CancelScope() as scope:
             scope.cancel()
-            await mine.hit()
+            await mine.hit("unused")
         assert scope.cancelled_caught
+        assert mine.remaining("unused") == mine.remaining("also unused")
 
 
 @pytest.mark.slow
