@@ -131,7 +131,7 @@ def summarize_broadcasts(latencies: Sequence[Sequence[float]], size: int) -> Ite
     p99 = samples[ceil(0.99 * len(samples)) - 1]
     yield replace(delivery, label=f"{label}, p99", value=p99, target="≤ 0.25")
     missed = sum(size - len(event) for event in latencies)
-    yield summarize("cluster", "user events missed by at least one agent", [missed], "", "0")
+    yield summarize("cluster", "missed deliveries of user events", [missed], "", "0")
 
 
 class Listener:
