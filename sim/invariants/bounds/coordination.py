@@ -42,15 +42,14 @@ def _presence(peer: Peer, scale: Scale) -> Iterator[Size]:
     # Another member may have deleted local entries, which are not restored during a leave.
     unrestored = len(presences._keys_to_reconcile)
     followers = sum(map(len, presences._followers.values()))
-    owners = {*presences._entries_by_replica, *presences._marked_by_replica}
     replicas = peer.store.context.replicas + scale.members
     yield "members with visible presence entries", len(presences._running), scale.members
     yield "presence topics", len(presences._topics), entries
     yield "local presence entries", len(presences._local_entries), entries + 1 + unrestored
     yield "topic subscribers", followers, len(peer.elections.candidacies)
-    yield "exited replicas", len(presences._orphaned_since), len(owners)
+    yield "exited replicas", len(presences._orphaned_since), len(presences._entries_by_replica)
     yield "local presence entries to restore", unrestored, len(presences._local_entries)
-    yield "replicas with presence entries", len(owners), replicas
+    yield "replicas with presence entries", len(presences._entries_by_replica), replicas
     yield "cached key owners", len(ownership._owners), MAX_CACHED_OWNERS
     yield "cached owner candidate lists", len(ownership._candidates), MAX_CACHED_SELECTIONS
 

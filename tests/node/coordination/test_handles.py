@@ -56,6 +56,20 @@ async def test_rolled_back_batch_leaves_a_member_with_its_former_presence_entrie
         assert [*presences._local_entries] == [*presences._map]
 
 
+async def test_presence_entries_removed_in_a_batch_just_before_a_leave_are_deleted():
+    async with Node(config("a")) as a, Node(config("b", join=[str(a.address)])) as b:
+        await until_converged(a, b)
+        lobby = b.presence("lobby")
+        for number in range(250):
+            lobby.add(number)
+        await eventually(lambda: len(a.presence("lobby")) == 250)
+        with b.batch():
+            for number in range(250):
+                lobby.remove(number)
+        await b.leave()
+        await eventually(lambda: len(a._runtime.peer.presences._map) == 0)
+
+
 async def test_presence_changes_reach_another_member():
     async with Node(config("a")) as a, Node(config("b", join=[str(a.address)])) as b:
         await until_converged(a, b)
