@@ -16,7 +16,7 @@ value goes through these stages instead, with a wait before each further step:
 
 `RemovalSteps.advance` takes one step, and returns the wait. This module only implements the waits.
 `Wait.STABILITY` lasts until all members have the name's *barrier*, which is the causal context
-after the previous step.
+after the previous step. A minority that has been absent for too long is not waited for.
 
 A name can expire repeatedly, so its state (`ExpiredName`) has several cutoffs. Only the `latest`
 matters here, whose time is `expired_at`.
@@ -222,7 +222,7 @@ class RemovalScheduler:
         state = self._names.expired.get(name)
         if state is None or state.barrier is None:
             return False
-        # Replication declares the updates stable that all members have.
+        # Replication declares an update stable once all members that it waits for have it.
         if not self._store.collector.declared_stable.covers(state.barrier):
             return False
         # Stability eventually ignores absent members. If they are the majority, it proves nothing.
