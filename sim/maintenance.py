@@ -144,7 +144,8 @@ def back_up(node: Handle) -> list[bytes]:
     backup = Backup(node._unpaused_peer().store)
     while backup.advance():
         pass
-    return [*backup.chunks(), encode_manifest(node._unpaused_peer(), backup.entry_count)]
+    chunks = [*backup.chunks()]
+    return [*chunks, encode_manifest(node._unpaused_peer(), backup.entry_count, backup.taken_at)]
 
 
 def _previewed(node: Handle, chunks: list[bytes], options: RestoreOptions) -> StoreRestore:

@@ -61,6 +61,8 @@ class Backup:
         self._sorted_runs: list[list[bytes]] = [[]]
         """All copied keys, as sorted runs."""
         self._context = EMPTY_CONTEXT
+        self.taken_at = 0
+        """The time of the snapshot, once it is complete."""
         self.entry_count = 0
         """The number of the application's entries in the chunks that have been yielded."""
         self._last_counted = b""
@@ -97,6 +99,7 @@ class Backup:
             return True
         self._copy_late(self._changed)
         self._context = store.context.copy()
+        self.taken_at = store.clock.current_time()
         return False
 
     def _copy_late(self, keys: Iterable[bytes]) -> None:

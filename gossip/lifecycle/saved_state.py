@@ -89,7 +89,7 @@ def has_counter_rights(records: Mapping[bytes, bytes]) -> bool:
 
 
 def key_ranges(
-    source: Store, target: Store, saved_at: int | None = None
+    source: Store, target: Store, saved_at: int | None
 ) -> Iterator[tuple[Range, Fragment]]:
     """Yield all of `source` in consecutive key ranges, for a merge into `target`.
 

@@ -21,13 +21,16 @@ TIME_FIELD = "manifest time="
 MAX_MANIFEST_MEMBERS = 32
 
 
-def encode_manifest(peer: Peer, entries: int) -> bytes:
-    """Return the manifest of a backup with `entries` entries that `peer` has taken."""
+def encode_manifest(peer: Peer, entries: int, taken_at: int) -> bytes:
+    """Return the manifest of a backup with `entries` entries that `peer` has taken.
+
+    `taken_at` is the time of the snapshot of the store.
+    """
     membership = peer.components.shared.membership
     running = [membership.me, *membership.others()][:MAX_MANIFEST_MEMBERS]
     members = [(MEMBER_PREFIX + directory_id(claim.key), 1, claim.epoch) for claim in running]
-    finished_at = TIME_FIELD, 1, min(max(1, peer.store.clock.current_time()), MAX_COUNTER)
-    fields = CausalContext([(f"{ENTRIES_PREFIX}{entries};", 1, 1), finished_at, *members])
+    time = TIME_FIELD, 1, min(max(1, taken_at), MAX_COUNTER)
+    fields = CausalContext([(f"{ENTRIES_PREFIX}{entries};", 1, 1), time, *members])
     return encode(STORE, Fragment({}, fields))
 
 
@@ -43,7 +46,7 @@ def manifest_members(chunk: bytes) -> dict[str, int]:
 
 
 def manifest_time(chunk: bytes) -> int | None:
-    """Return when the backup was finished, or None if `chunk` is no manifest with a time."""
+    """Return when the backup was taken, or None if `chunk` is no manifest with a time."""
     if TIME_FIELD.encode() not in chunk:
         return None
     return decode_fragment(chunk).known.last(TIME_FIELD) or None

@@ -221,7 +221,7 @@ async def stream_backup(
                     del block[:BLOCK_BYTES]
                 await trio.lowlevel.checkpoint()
     entries = backup.entry_count + (0 if reader is None else reader.entry_count)
-    block += encoder.frame(encode_manifest(peer, entries))
+    block += encoder.frame(encode_manifest(peer, entries, backup.taken_at))
     yield bytes(block) + encoder.finish(key)
 
 

@@ -64,7 +64,7 @@ class LaneOwner:
 
     def snapshot(self) -> list:
         """Return the present state of the store, for `merge_snapshot`."""
-        ranges = key_ranges(self.store, self.store)
+        ranges = key_ranges(self.store, self.store, None)
         return [(bounds, part._replace(known=part.known.copy())) for bounds, part in ranges]
 
     def merge_snapshot(self, snapshot: list) -> None:

@@ -419,7 +419,7 @@ def test_overdue_deadline_in_a_merged_directory_ends_only_the_saved_writes():
     peer = net.peer("other")
     net.run(60)
     peer.counter("quota").increment(100)
-    merge, ranges = peer.begin_restore(), key_ranges(load_store(old.disks["n0"]), peer.store)
+    merge, ranges = peer.begin_restore(), key_ranges(load_store(old.disks["n0"]), peer.store, None)
     assert merge.begin()
     while merge.merge_next_range(ranges):
         pass

@@ -12,6 +12,7 @@ from coterie.gossip.expiry.deadlines import Deadlines
 from coterie.gossip.restore.manifest import manifest_members
 from coterie.gossip.restore.provenance import Provenance
 from coterie.node import BackupError, Config, Node, RestoreReport, internal_api
+from coterie.node.backup import backup as backup_module
 from coterie.node.backup.backup import SHARDED_HEADER, read_chunks
 from coterie.node.data.subscriptions import EntryDeleted
 from coterie.sim.app import SimulatedCluster
@@ -160,7 +161,18 @@ async def test_overdue_deadline_in_a_backup_ends_only_the_saved_writes(path, onl
 
 @pytest.mark.parametrize("only", [None, ["cart"]])
 @simulated
-async def test_overdue_deadline_ends_writes_that_followed_a_leavers_early_cutoff(path, only):
+async def test_overdue_deadline_ends_writes_that_followed_a_leavers_early_cutoff(
+    path, only, monkeypatch
+):
+    stream_backup = backup_module.stream_backup
+
+    async def stream_beyond_the_deadline(*arguments, **options):
+        async for block in stream_backup(*arguments, **options):
+            yield block
+            await trio.sleep(0.1)
+
+    monkeypatch.setattr(backup_module, "BLOCK_BYTES", 8)
+    monkeypatch.setattr(backup_module, "stream_backup", stream_beyond_the_deadline)
     async with started(1, 2) as (cluster, lost):
         lost.map("cart")["first"] = 1
         lost.expire("cart", 1.9)
@@ -168,8 +180,9 @@ async def test_overdue_deadline_ends_writes_that_followed_a_leavers_early_cutoff
         await cluster.leave("n1")
         assert Deadlines(internal_api.peer(lost).store).cutoffs("cart")
         lost.map("cart")["second"] = 2
-        await lost.backup(path)
         assert len(lost.map("cart")) == 2
+        await lost.backup(path)
+        assert lost.names() == {}
         async with started(2) as (_, node):
             await trio.sleep(60)
             await node.restore(path, only=only)
