@@ -48,6 +48,8 @@ A11. A member counts toward the copies that other members promise from `DISCOVER
     has become ready, not counting faults. A saved session must reach all of those members only if
     the saving member is ready, and no fault is near.
 A12. Near a fault, a node may start without the data after `SEED_WAIT_SECONDS`, but is not ready.
+A13. If a deadline is set and passes during a split, a member may still read its own earlier writes
+    to the name (DATA-50). It does not change that lease until the aftermath is over.
 
 Real processes cannot be inspected at one instant, so the soak omits `promises.py`, and pauses.
 """

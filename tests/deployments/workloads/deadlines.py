@@ -73,10 +73,23 @@ class Leases(Workload):
         is_known = self._ledger.knowledge_of(process)
         for lease in self._sample(active, 2):
             states = self._leases[lease]
+            if self._may_have_missed_deadline(process, states):
+                continue
             if len(states) < MAX_ITEMS and all(is_known(state.change) for state in states):
                 action = self._random.choice(["add", "add", "expire", "expire", "drop", "empty"])
                 ttl = self._random.choice([None, None, None, 3000, *LEASE_TTLS_SECONDS])
                 self._change(process, lease, action, ttl)
+
+    def _may_have_missed_deadline(self, process: Process, states: list[LeaseState]) -> bool:
+        """Return whether `process` may not know yet that its own writes have expired (A13)."""
+        deadline, now = states[-1].deadline, current_time()
+        return (
+            deadline is not None
+            and deadline.writer is not process
+            and self._timeline.start_of_split(now) <= deadline.ended
+            and now >= deadline.earliest_expiry
+            and any(state.change.writer is process for state in states)
+        )
 
     def _change(self, process: Process, lease: str, action: str, ttl: float | None) -> None:
         states = self._leases[lease]
@@ -109,7 +122,10 @@ class Leases(Workload):
             states = self._leases[lease]
             if all(is_known(state.change) for state in states):
                 self._timeline.counts["checked reads"] += 1
-                if not states[-1].allows(found := process.call(_read, states[-1].container), began):
+                found = process.call(_read, states[-1].container)
+                if self._may_have_missed_deadline(process, states):
+                    found = _excuse_own_items(found, process, states)
+                if not states[-1].allows(found, began):
                     self._fail(
                         f"{states[-1].container} is {found} at {process}, but should have"
                         f" {states[-1].items} until"
@@ -155,6 +171,12 @@ class Quotas(Workload):
             for item, (write, outlives) in enumerate(hits):
                 if item not in found.items and passed.issubset(outlives):
                     self._fail(f"{quota} at {process} has lost {write} early: {deadlines[-3:]}")
+
+
+def _excuse_own_items(found: Reading, process: Process, states: list[LeaseState]) -> Reading:
+    """Return `EMPTY` if `process` has added all items in `found`. Each change adds its index."""
+    own = {item for item, state in enumerate(states) if state.change.writer is process}
+    return EMPTY if found.items and found.items <= own else found
 
 
 def _read(node, container: Container) -> Reading:
