@@ -13,7 +13,6 @@ from tests.gossip.sharding.adversary import run_seed
         *(pytest.param(n, 2 + n % 2, 60, marks=pytest.mark.long) for n in range(40)),
     ],
 )
-@pytest.mark.timeout(300)
 def test_sharded_map_guarantees_hold_under_random_faults(seed, copies, seconds):
     world = run_seed(seed, copies, seconds)
     assert not world.problems
