@@ -63,6 +63,8 @@ class Channel:
         """Wait for the message `call_id`, and return its content."""
         while call_id not in self._results:
             await self._arrived.wait()
+        # If the worker was killed just after it responded, the caller must not call it again.
+        await trio.lowlevel.checkpoint_if_cancelled()
         return self._take(call_id)
 
     def call(self, steps):
