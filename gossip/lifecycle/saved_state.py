@@ -94,8 +94,8 @@ def key_ranges(
     """Yield all of `source` in consecutive key ranges, for a merge into `target`.
 
     The caller must merge each range before it takes the next. The generator then records in
-    `target` which of the merged writes have expired under a deadline in `source`. For that, it
-    needs `saved_at`, the time of the commit that `source` was loaded from.
+    `target` which of the merged writes have expired under a deadline in `source`. `saved_at` is
+    the time of the commit from which `source` was loaded, if that time is known.
     """
     if source.context.baseline is not NO_BASELINE:
         target.learn_baseline(source.context.baseline)

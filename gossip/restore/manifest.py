@@ -46,7 +46,7 @@ def manifest_members(chunk: bytes) -> dict[str, int]:
 
 
 def manifest_time(chunk: bytes) -> int | None:
-    """Return when the backup was taken, or None if `chunk` is no manifest with a time."""
+    """Return when the backup was taken, or None if `chunk` does not have that time."""
     if TIME_FIELD.encode() not in chunk:
         return None
     return decode_fragment(chunk).known.last(TIME_FIELD) or None

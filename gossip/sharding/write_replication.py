@@ -232,7 +232,7 @@ class WriteReplicator:
         """Return how long before its deadline `origin` must be sent the acknowledgment.
 
         The deadline here is the arrival of the request plus its timeout, so the margin must cover
-        the way of the request as well as the way of the response.
+        a full round trip.
         """
         if origin.name == self._membership.me.name:
             return MIN_ACK_MARGIN_NS
