@@ -114,7 +114,7 @@ class OpenBatch:
         self.accessed_names: set[str] = set()
         """The names of the values that the block has used and that have an expiry deadline."""
         self.is_aborted = False
-        """Whether the batch was rolled back because the node needed the store while it was open."""
+        """Whether the batch was rolled back. If its block is still running, the block must fail."""
         self._task = block.caller()
 
     @property

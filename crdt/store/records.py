@@ -395,6 +395,14 @@ def has_compact_record(store: StoreState, key: bytes) -> bool:
     return extra is None or (type(extra) is RangeContext and counter <= extra.seen(replica))
 
 
+def is_saved_without_context(store: StoreState, key: bytes) -> bool:
+    """Return whether the record of `key` certainly omits the key's extra context.
+
+    If the key has already lost its extra context, its record may still have the context.
+    """
+    return key in store.extra_contexts and has_compact_record(store, key)
+
+
 def leaf_record(store: StoreState, key: bytes) -> bytes | None:
     """Encode the leaf at `key` as a record, or return None if its record should be deleted."""
     if has_compact_record(store, key):

@@ -1,0 +1,561 @@
+"""The lower half of `Store`: applies each change, and reports it to the log, hashes and queues.
+
+The base class, `Kernel`, is a plain CRDT. Its table `entries` maps each key to its writes, and a
+key with its writes is a *leaf*. A write is `(stamp, replica, counter, payload)`. The pair
+`(replica, counter)` is its *dot*, a *span* of dots is `(replica, first, last)`, and `context` is
+the set of all dots that have been seen. A key that arrived ahead of other updates also has an entry
+in `extra_contexts`: the dots that count as seen for this key alone.
+
+To replicate and save that state, a member must know what has changed. Every local write, merge and
+rollback therefore takes the same path:
+
+1. The kernel computes a `Change`, without modifying anything.
+2. `_commit` stores the change in `_pending_change`, and calls `_apply` and then `_notify`.
+3. If an exception such as `KeyboardInterrupt` arrives, `complete_pending_change` repeats both
+   calls. Each of their steps must therefore be idempotent.
+
+The only shortcut is `write`, which performs the same steps inline.
+
+**Removals are kept with their key.** Suppose that A removes a key, and B learns of this from a
+message that lacks the removal's dot. B could then reach the same context as another member, but
+with a different state, and comparing contexts would never reveal the difference. The second table,
+`removals`, therefore holds each removal as a write with the payload `REMOVED`, for as long as its
+dot is in the log. Merges, messages and the disk use both tables, whereas readers use only
+`entries`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import filterfalse
+from typing import Self
+
+from coterie.crdt.core.clock import HybridClock
+from coterie.crdt.core.context import NO_BASELINE, CausalContext, Span
+from coterie.crdt.core.errors import CrdtError
+from coterie.crdt.core.fragment import (
+    EMPTY_CONTEXT,
+    NO_KEY_CONTEXT,
+    PAYLOAD,
+    BaseContext,
+    Entry,
+    Fragment,
+    KeyContext,
+    LocalUpdate,
+    NewWrite,
+    Payload,
+    add_spans,
+    append_span,
+    dots,
+    possible_tombstones,
+)
+from coterie.crdt.core.kernel import MAX_FAST_PATH_COUNTER, Change, Kernel
+from coterie.crdt.core.key_index import KeyIndex
+from coterie.crdt.core.keys import after_prefix, first_component
+from coterie.crdt.core.mutation_lock import REJECT_IF_REENTRANT, MutationLock, mutator
+from coterie.crdt.core.values import REMOVED
+
+from .batch import Block, BlockToken, OpenBatch
+from .bulk_join import join_simple_leaves
+from .formats import INTERNAL_KEY_PREFIX, StoreSchema
+from .hidden_writes import HiddenWrites, Removal
+from .leaf_hashes import LeafHashes
+from .queues import WorkQueues
+from .range_merger import RangeMerger
+from .short_context import ShortContexts
+from .update_log import UpdateLog
+from .write_limits import WriteLimits
+
+
+class TrackingKernel(Kernel):
+    """A kernel that tracks its changes, and can group local changes into atomic batches."""
+
+    def __init__(self, replica: str, clock: HybridClock) -> None:
+        # Besides the tables in the module docstring, these fields are inherited:
+        #
+        #     expiries      The index of the writes that have a TTL.
+        #     timed_names   The names that have a deadline (`Node.expire`), by their key prefix.
+        #     lanes         Chooses which part of each counter this replica writes, if set.
+        #     join_count    Counts merges, so that counters know when to recompute their caches.
+        super().__init__(replica, clock, StoreSchema)
+        self._lock: MutationLock | None = MutationLock()
+        self.removals: dict[bytes, Entry] = {}
+        """The recent removals of each key, and its writes that `hidden` keeps from readers."""
+        self.open_batch: OpenBatch | None = None
+        """The batch whose block is running. Its updates are not logged, queued or announced."""
+        self.version = 0
+        """Increases with every local update and every merge."""
+        self._beyond_cache = (-1, EMPTY_CONTEXT, EMPTY_CONTEXT)
+        """The `version`, the argument and the result of the latest call of `_beyond_context`."""
+
+        # The objects to which each change is reported.
+        self.queues = WorkQueues()
+        """The changed keys that the node has yet to send, save or examine."""
+        # The node hides expired entries in the background, so a read need not hide all of them.
+        self.expiries.defers_hiding = True
+        self.key_index = KeyIndex(self.is_visible, self._all_keys, self._path_steps, self.expiries)
+        self.hashes = LeafHashes(self, self.removals, self.abort_open_batch)
+        """The hashes for a *range sync*, in which a member that is far behind compares all keys
+        with a peer. Code that modifies a leaf must add its key to `hashes.changed`.
+        """
+        self.range_merger = RangeMerger(self, self.hashes)
+        """Merges the key ranges that arrive in a range sync. Its `progress` is None outside a range
+        sync, and its `newcomer_keys` is None except in the first range sync of a new member.
+        """
+        self.update_log = UpdateLog(self, self.range_merger, self.queues)
+        self.log = self.update_log.keys
+        """The key that each logged update has changed, by replica and counter."""
+        self.batches = self.update_log.batches
+        """The batches among the logged updates."""
+        self.hidden = HiddenWrites(self, self._place_writes)
+        """Decides which writes to hide, because the deadline of their name has passed."""
+        self.short_contexts = ShortContexts(self.replica)
+        """Remembers what each local write has replaced, so that its push can be small."""
+
+        # The setup methods of `Store` describe and change these settings and callbacks.
+        self.limits: WriteLimits | None = None
+        self.limited_prefixes: tuple[bytes, ...] = ()
+        self.frozen = False
+        self.frozen_error: Callable[[str], Exception] = CrdtError
+        self.check_reader: Callable[[], None] = lambda: None
+        self.on_write: Callable[[], None] = lambda: None
+        self.on_change: Callable[[bytes], None] = lambda _: None
+        self._before_merge: Callable[[str], None] = lambda _: None
+
+    # Reading.
+
+    def writes_of(self, key: bytes) -> Entry:
+        """Return all that a merge needs of `key`: its live writes and its removals."""
+        removals = self.removals.get(key)
+        entry = self.entries.get(key, ())
+        return tuple(sorted(entry + removals, reverse=True)) if removals else entry
+
+    def live_writes(self, key: bytes) -> Entry:
+        """Return the live writes of `key`, including hidden writes."""
+        if key not in self.removals:
+            return self.entries.get(key, ())
+        return tuple([write for write in self.writes_of(key) if write[PAYLOAD] is not REMOVED])
+
+    def leaf(self, key: bytes, spans: tuple[Span, ...]) -> tuple[Entry, KeyContext]:
+        """Return the current state of `key`, to be sent as the effect of the dots `spans`."""
+        entry = self.writes_of(key)
+        if len(entry) == 1:
+            _, replica, counter, _ = entry[0]
+            if spans == ((replica, counter, counter),):
+                # In the common case, the only requested dot is the dot of the only live write.
+                spans = ()
+        extra = self.extra_contexts.get(key)
+        if not spans and not extra:
+            return entry, NO_KEY_CONTEXT
+        # The receiver must also add the dots whose writes have been replaced or removed since.
+        dead_dots = tuple(CausalContext(spans).beyond(dots(entry))) if spans else ()
+        return entry, KeyContext(dead_dots, self._beyond_context(extra) if extra else EMPTY_CONTEXT)
+
+    def _beyond_context(self, extra: CausalContext) -> CausalContext:
+        """Return the part of `extra` beyond the main context. Consecutive keys often share it."""
+        version, cached_extra, beyond = self._beyond_cache
+        if version != self.version or cached_extra is not extra:
+            beyond = extra.ahead_of(self.context)
+            self._beyond_cache = self.version, extra, beyond
+        return beyond
+
+    def _all_keys(self) -> Collection[bytes]:
+        """Return the keys for `key_index`, which calls this method before it is read."""
+        self.check_reader()
+        return self.entries.keys()
+
+    def _stored_keys(self, prefix: bytes) -> list[bytes]:
+        """Return all keys under `prefix`, including tombstones, without a scan of other values."""
+        high = after_prefix(prefix)
+        keys = [*self.key_index.range_with_overdue(prefix, high)]
+        keys += self.hashes.invisible.irange(prefix, high, (True, False))
+        keys += [key for key in self.hashes.changed if key.startswith(prefix)]
+        return [key for key in dict.fromkeys(keys) if key in self.entries]
+
+    # Applying a change. A `Change` has these fields:
+    #
+    #     leaves, removed_keys, removals   The new state of the keys that it changes.
+    #     new_dots                         The dots to log for each key.
+    #     truncated                        The dots that enter the context without log entries.
+    #     range_sync                       The progress of the range sync, if it merges a key range.
+
+    def _commit(self, change: Change) -> None:
+        if change.is_local:
+            self._record_local_dots(change, change.removed_keys)
+        elif self.timed_names:
+            # A deadline may have just passed. Expire the old writes first, so that the merged
+            # writes are not mistaken for old writes.
+            for prefix in dict.fromkeys(map(first_component, change.new_dots)):
+                if prefix in self.timed_names:
+                    self._before_merge(self.timed_names[prefix])
+            if self.hidden.names:
+                self.hidden.before_merge(change.new_dots)
+        super()._commit(change)
+
+    def _record_local_dots(self, change: Change, removed_keys: Sequence[bytes]) -> None:
+        """Give a dot to each written key of a local change, and to each of `removed_keys`.
+
+        In a batch, nothing is logged yet, so save the state of the keys for the rollback instead.
+        """
+        replica, first, new_dots = self.replica, change.first_counter, change.new_dots
+        for counter, key in enumerate(change.leaves, first):
+            new_dots[key] = [(replica, counter, counter)]
+        for counter, key in enumerate(removed_keys, first + len(new_dots)):
+            new_dots[key] = [(replica, counter, counter)]
+            change.removals[key] = ((0, replica, counter, REMOVED),)
+        for key in new_dots:
+            if key in self.entries or key in self.removals:
+                self.short_contexts.before_write(key, self.writes_of(key))
+        if self.open_batch is not None:
+            for key in new_dots:
+                original = self.entries.get(key, ()), self.removals.get(key, ())
+                self.open_batch.originals.setdefault(key, original)
+            change.new_dots = {}
+        elif change.is_batch and len(new_dots) > 1:
+            change.batches = [(replica, first, first + len(new_dots) - 1)]
+
+    def _apply(self, change: Change) -> None:
+        super()._apply(change)
+        changed = dict.fromkeys((*change.leaves, *change.removed_keys))
+        # A change replaces the entire state of its keys, which includes their removals.
+        if self.removals:
+            for key in changed:
+                self.removals.pop(key, None)
+        self.removals.update(change.removals)
+        if self.hidden.names:
+            self.hidden.on_changed(changed)
+        changed.update(dict.fromkeys(change.new_dots))
+        self.hashes.changed.update(changed)
+        if self.limits is not None:
+            self.limits.count_leaves(change.leaves)
+        if self.lanes is not None:
+            self.lanes.on_keys_changed(changed)
+        self.update_log.add_change(change)
+        self.queues.add_change(change)
+        if change.range_sync is not None or change.truncated is not None:
+            # These leaves came without log entries, so no truncation would find their garbage.
+            tombstones = filterfalse(self.is_visible, possible_tombstones(change.leaves))
+            self.queues.unlogged_keys.update(dict.fromkeys((*tombstones, *change.removals)))
+        if change.range_sync is not None:
+            self.range_merger.progress = change.range_sync
+        elif self.range_merger.newcomer_keys is not None:
+            # A new member's first range sync must know every key that did not come from the sync.
+            # The fast path of `write` does not report its keys, so it stays disabled.
+            self.range_merger.newcomer_keys.update(changed)
+            self._base_context = None
+        self.version += 1
+
+    def _notify(self, change: Change) -> None:
+        if change.is_local and change.new_dots:
+            self.on_write()
+        for key in change.new_dots:
+            self.on_change(key)
+
+    def _on_expiry_change(self, key: bytes) -> None:
+        super()._on_expiry_change(key)
+        self.hashes.changed[key] = None
+        self.queues.add_expired(key)
+        self.on_change(key)
+
+    # Local writes.
+
+    def check_writes(self, writes: Sequence[NewWrite]) -> None:
+        """Raise if the store accepts no local writes now, or if `writes` exceed a limit."""
+        self._check_writable()
+        if self.limits is not None:
+            self.limits.check(self.entries, filter(self._is_limited, writes))
+
+    def _is_limited(self, write: NewWrite) -> bool:
+        key, _, _ = write
+        return not key.startswith(INTERNAL_KEY_PREFIX) or key.startswith(self.limited_prefixes)
+
+    def _check_writable(self) -> None:
+        """Raise if the store is frozen, or if an open batch does not accept the caller's writes."""
+        if self.frozen:
+            raise self.frozen_error(
+                "cannot write: this member has left the cluster, so the change would not replicate"
+            )
+        if self.open_batch is not None:
+            if self.open_batch.is_abandoned:
+                self._close_batch(self.open_batch)
+            else:
+                self.open_batch.check()
+
+    def schedule_expiry(self, key: bytes, expires_at: int) -> None:
+        """Announce the expiry time of the next local write to `key`, in `EXPIRY_UNIT_NS`."""
+        self._check_writable()
+        super().schedule_expiry(key, expires_at)
+
+    def write(self, key: bytes, payload: Payload, stamp: int = 0) -> LocalUpdate:
+        """Write `payload` under a new dot, replacing all live writes of `key`.
+
+        This is the hot path. In the common case it performs the steps of `_apply` and `_notify`
+        inline, which is three times faster than building a `Change`. A test compares both paths.
+
+        Returns:
+            The key's new writes, the dot's counter, the previous context and the replaced writes.
+            From these, the caller can build the write's *delta*: a small CRDT with only this write.
+        """
+        base, replica = self._base_context or self._renew_base_context(), self.replica
+        log = self.log.get(replica)
+        # The fast path handles only an accepted write to a key that has no state besides its leaf.
+        if (
+            base is None
+            or log is None
+            or self._pending_change is not None
+            or self.frozen
+            or key in self.extra_contexts
+            or key in self.removals
+            or key in self.expiries.deadlines
+            or (self.limits is not None and not self.limits.admits(key, payload))
+        ):
+            return self._write_slowly(key, payload, stamp)
+        counter = self.last_counter + 1
+        entry = ((stamp, replica, counter, payload),)
+        previous = self.entries.get(key, ())
+        for _, writer, _, _ in previous:
+            if writer != replica:
+                self.short_contexts.before_write(key, previous)
+                break
+        # A delta's context normally covers the replaced writes. But it omits the baseline, so with
+        # a baseline the delta must name those writes.
+        replaced = () if self.context._baseline is NO_BASELINE else previous
+        if self.open_batch is not None:
+            self._check_writable()
+            if self.open_batch is None:
+                # The check above has just rolled the batch back.
+                return self._write_slowly(key, payload, stamp)
+            # Only readers see this write. The end of the batch logs and queues the net effect.
+            self.open_batch.originals.setdefault(key, (previous, ()))
+            self.entries[key] = entry
+            self.context._vector[replica] = self.last_counter = counter
+            self.hashes.changed[key] = None
+            self.key_index.mark_changed(key)
+            self.version += 1
+            return entry, counter, base, replaced
+        span, queues = (replica, counter, counter), self.queues
+        try:
+            # After an interrupt, `complete_pending_change` repeats the write from this tuple, which
+            # stands in for a `Change`.
+            self._pending_change = key, entry, counter, base
+            self.entries[key] = entry
+            self.context._vector[replica] = self.last_counter = counter
+            log[counter] = key
+            for queue in (queues.unsaved, queues.unsent):
+                if spans := queue.get(key):
+                    append_span(spans, span)
+                else:
+                    queue[key] = [span]
+            self.hashes.changed[key] = None
+            if key.startswith(INTERNAL_KEY_PREFIX):
+                queues.changed_internal_keys[key] = None
+                queues.has_unsent_internal = True
+            if (changed_keys := self.key_index.changed_keys) is not None:
+                changed_keys[key] = None
+            self.version += 1
+            self.on_write()
+            self.on_change(key)
+            self._pending_change = None
+        except BaseException:
+            self.complete_pending_change()
+            raise
+        return entry, counter, base, replaced
+
+    def _renew_base_context(self) -> BaseContext | None:
+        """Return a new snapshot of the context, or None if `write` cannot use its fast path.
+
+        A delta needs the context at the time of its write. To avoid a copy for each write, all
+        writes between two merges share this snapshot, and add only their own counter.
+
+        The fast path increments `last_counter` unchecked, so that counter must be current and far
+        from overflow. It also skips `newcomer_keys`, which a new member's range sync relies on.
+        """
+        if (
+            self._pending_change is None
+            and self.open_batch is None
+            and self.range_merger.newcomer_keys is None
+            and 0 < self.context.last(self.replica) == self.last_counter < MAX_FAST_PATH_COUNTER
+        ):
+            self._base_context = BaseContext(self.replica, self.context.without_baseline())
+        return self._base_context
+
+    # Batches. The `with` block writes to the tables directly, so that it can read its own writes.
+    # At its end, the writes are rolled back, and their net effect is applied as a single change.
+    #
+    # A batch is *aborted* if it is rolled back earlier, and its block then fails. A batch is
+    # *abandoned* if an interrupt has skipped the exit of the `with` statement. The next user of the
+    # store closes an abandoned batch.
+
+    @contextmanager
+    def run_batch(self, block: Block) -> Iterator[None]:
+        """Run `block` as a batch. A wrapper of `batch` uses `block` to report the block's end."""
+        self._check_writable()
+        if self.open_batch is not None:
+            yield
+            return
+        # Only this frame holds a strong reference, so the token is freed when the block exits.
+        token = BlockToken()
+        open_batch = OpenBatch(token, block)
+        try:
+            self._begin_batch(open_batch)
+            yield
+            self._end_batch(open_batch, commit=True)
+        except BaseException:
+            # If a second interrupt stops the rollback, its traceback retains this frame.
+            del token
+            self._end_batch(open_batch, commit=False)
+            raise
+
+    @property
+    def in_batch(self) -> bool:
+        """Whether a batch is open."""
+        return self.open_batch is not None
+
+    @property
+    def has_batch_exited(self) -> bool:
+        """Whether a batch is still open although its wrapper has reported the end of the block."""
+        return self.open_batch is not None and self.open_batch.block.has_exited
+
+    @has_batch_exited.setter
+    def has_batch_exited(self, has_exited: bool) -> None:
+        if self.open_batch is not None:
+            self.open_batch.block.has_exited = has_exited
+
+    def abort_open_batch(self) -> None:
+        """Roll back any open batch before the node reads, so that no part of it is sent or saved.
+
+        The node can find a batch open only if the block is waiting. The batch stays open, so that
+        all local writes fail until the block has ended.
+        """
+        if (open_batch := self.open_batch) is not None:
+            if open_batch.is_abandoned:
+                self._close_batch(open_batch)
+            else:
+                self._roll_back(open_batch)
+
+    def abort_and_close_batch(self) -> None:
+        """Abort any open batch, but accept writes again at once, because the node has to write."""
+        if (open_batch := self.open_batch) is not None:
+            self._close_batch(open_batch)
+
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
+    def _begin_batch(self, open_batch: OpenBatch) -> None:
+        self.complete_pending_change()
+        open_batch.context = self.context
+        open_batch.last_counter = self.context._vector.get(self.replica, 0)
+        self.open_batch = open_batch
+
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
+    def _end_batch(self, open_batch: OpenBatch, *, commit: bool) -> None:
+        if commit:
+            open_batch.check()
+        writes, removals = open_batch.net_changes(self.entries) if commit else ([], [])
+        self._close_batch(open_batch)
+        if writes or removals:
+            self.write_many(writes, removals, as_batch=True)
+
+    def _close_batch(self, open_batch: OpenBatch) -> None:
+        """Roll a batch back, and accept other writes again. Safe to repeat."""
+        if self.open_batch is open_batch:
+            self._roll_back(open_batch)
+            self.open_batch = None
+
+    def _roll_back(self, open_batch: OpenBatch) -> None:
+        """Undo the updates that a batch has made so far. Safe to repeat."""
+        if not open_batch.is_aborted:
+            self._commit(open_batch.rollback())
+            open_batch.is_aborted = True
+
+    # Expired names. Their writes move to `removals`, where they still replicate. The writes return
+    # if the deadline turns out to have been extended. Otherwise, the node removes them later.
+
+    def _place_writes(self, key: bytes, shown: Entry, hidden: Entry) -> None:
+        """Divide the live writes of `key` between `entries` and `removals`. Safe to repeat."""
+        hidden += tuple([w for w in self.removals.get(key, ()) if w[PAYLOAD] is REMOVED])
+        if hidden:
+            self.removals[key] = hidden
+        else:
+            self.removals.pop(key, None)
+        leaves, emptied = ({key: shown}, ()) if shown else ({}, (key,))
+        self.key_index.change(self.entries, leaves, emptied)
+        self.expiries.update(leaves, emptied)
+        self.hashes.changed[key] = None
+        if shown:
+            # Revealed writes count as a merge. Counters then recompute what they have cached, and
+            # the checks that follow a merge see the writes that they skipped while hidden.
+            self.join_count += 1
+            self.queues.add_merged(leaves)
+            if self.lanes is not None:
+                self.lanes.on_keys_changed(leaves)
+        # While a change is being applied, its own `_notify` reports the key afterwards.
+        if self._pending_change is None:
+            self.on_change(key)
+
+    def remove_hidden(self, removal: Removal) -> None:
+        """Remove the hidden writes in `removal`, and keep the other writes of their keys.
+
+        `removal.resets` has the tombstones for counter parts, and `removal.keys` has all other
+        keys. `removal.kept` maps every key of both lists to the writes that stay.
+
+        An ordinary local change replaces all writes of its keys. This method therefore records the
+        dots itself, adds the kept writes to the change, and passes the result to the kernel.
+        """
+        self._check_writable()
+        self.complete_pending_change()
+        # Each key gets one consecutive dot: first the resets, and then the removed keys.
+        change, _ = self._reserve_dots(len(removal.kept), self._base_context)
+        for counter, (key, payload, stamp) in enumerate(removal.resets, change.first_counter):
+            change.leaves[key] = ((stamp, self.replica, counter, payload),)
+        self._record_local_dots(change, removal.keys)
+        # Every key has a dot, but only the keys without kept writes leave the table.
+        change.removed_keys = [key for key in removal.keys if not removal.kept[key]]
+        for key, kept in removal.kept.items():
+            if kept:
+                change.leaves[key] = tuple(sorted(kept + change.leaves.get(key, ()), reverse=True))
+        super()._commit(change)
+
+    # Merging. The kernel runs a merge on a *draft*: a shallow copy of itself that records a
+    # `Change` in `_plan` instead of modifying the tables.
+
+    def _draft(self) -> Self:
+        self.abort_open_batch()
+        return super()._draft()
+
+    def _join_leaves(self, fragment: Fragment) -> bool:
+        # Log the new batches that this message delivers. A batch has at least two dots, so a span
+        # of a single dot only says that the message depends on its replica's dots up to that dot.
+        self._plan.batches = [
+            (replica, first, last)
+            for replica, first, last in fragment.batches
+            if first < last and not self.context.holds(replica, first, last)
+        ]
+        return super()._join_leaves(fragment)
+
+    def _join_leaf(
+        self, key: bytes, remote: Entry, key_context: KeyContext, known: CausalContext
+    ) -> bool:
+        if not remote:
+            # The sender has already collected the garbage of this key, so only dead dots arrive. A
+            # later push of the key must name them, because its receiver may still have the writes.
+            dead_dots = key_context.covered
+            latest = {replica: last for replica, _, last in dead_dots}
+            self.short_contexts.on_collected(key, latest.items())
+        return super()._join_leaf(key, remote, key_context, known)
+
+    def _join_in_bulk(self, fragment: Fragment) -> Fragment:
+        return join_simple_leaves(self, self.removals, fragment)
+
+    def _record_dots(self, key: bytes, spans: list[Span]) -> None:
+        add_spans(self._plan.new_dots, key, spans)
+
+    def _set_writes(self, key: bytes, entry: Entry) -> None:
+        if removals := tuple(write for write in entry if write[PAYLOAD] is REMOVED):
+            self._plan.removals[key] = removals
+            entry = tuple(write for write in entry if write[PAYLOAD] is not REMOVED)
+        super()._set_writes(key, entry)
+
+    def _drop_extra(self, key: bytes) -> None:
+        super()._drop_extra(key)
+        if key in self.hashes.invisible:
+            self.hashes.changed[key] = None
