@@ -16,6 +16,7 @@ from coterie.crdt import LWWMap
 from coterie.crdt.core.keys import encode_key
 from coterie.crdt.core.paths import section
 from coterie.crdt.maintenance.backup import Backup, ranges
+from coterie.crdt.maintenance.damage import lose_leaf
 from coterie.crdt.maintenance.erasure import (
     delete_map_key,
     keys_to_erase,
@@ -165,15 +166,15 @@ def restore(node: Handle, chunks: list[bytes]) -> bool:
     # A backup of another cluster requires a member that has caught up with its own cluster.
     if not (restoration.provenance.is_own or peer.has_caught_up) or not merge.begin():
         return False
-    if not peer.store.context.covers(restoration.known):
+    if not peer.store.context.covers(restoration.saved_context):
         # The merge marks all updates of the backup as seen, but skips some keys of another cluster.
         # The checker must not report those keys as lost.
         saved_keys = [key for _, fragment in ranges(chunks) for key in fragment.entries]
         for key in (*saved_keys, *peer.store.entries):
-            if not restoration.is_included(key, ()):
+            if not restoration.is_selected(key):
                 checkers.data.damaged_keys[key] = Exemption.FOREIGN_CLUSTER_STATE
     node._record_action("restores a backup")
-    checkers.exemptions.on_copy_restored(restoration.known, None, node._driver.queue.now)
+    checkers.exemptions.on_copy_restored(restoration.saved_context, None, node._driver.queue.now)
     while merge.merge_next_range(merged_ranges):
         pass
     merge.end(node._clock)
@@ -186,7 +187,7 @@ def undelete(node: Handle, chunks: list[bytes]) -> bool:
     """Rewrite the entries of a backup that the node has deleted. Return whether there were any."""
     restoration = _previewed(node, chunks, RestoreOptions(undelete=True))
     # A real node would have merged the backup first.
-    if not node._unpaused_peer().store.context.covers(restoration.known):
+    if not node._unpaused_peer().store.context.covers(restoration.saved_context):
         return False
     for _ in restoration.rewrite():
         pass
@@ -222,7 +223,5 @@ def damage(node: Handle, name: str, key: str) -> bool:
         return False
     node._record_action(f"loses {key} of {name} from its memory")
     node._driver.checkers.on_entry_damaged(full_key, name, key)
-    del store.entries[full_key]
-    store.key_index.mark_changed(full_key)
-    store.hashes.changed[full_key] = None
+    lose_leaf(store, full_key)
     return True

@@ -1,0 +1,166 @@
+"""Works out what a restore does to one entry of a replicated value.
+
+An *entry* is what the application sees: a map entry, a set element or a counter. The store holds it
+as `Leaves`, a mapping from keys to their concurrent writes. A counter has one leaf for each
+writer's part, and every other entry has a single leaf. An entry's `Content` is what a reader gets
+from its leaves: a tuple of values, or None if the entry is absent.
+
+Each entry has four versions:
+
+    live      In the store, before the restore.
+    saved     In the backup.
+    merged    The join of both, in which later writes and deletes stay in effect.
+    final     After the *rewrite*, which undoes those later changes if the caller has asked for
+              `undelete` or `overwrite`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from coterie.crdt import PNCounter, Store
+from coterie.crdt.core.expiry import is_expired
+from coterie.crdt.core.fragment import PAYLOAD, Entry
+from coterie.crdt.core.keys import first_component
+from coterie.crdt.core.paths import leaf_type
+from coterie.crdt.core.values import REMOVED
+from coterie.crdt.maintenance.rewrite import (
+    COUNTER_TYPES,
+    Content,
+    Leaves,
+    Rewrite,
+    content_of,
+    plan_rewrite,
+    visible_parts,
+)
+from coterie.crdt.store.hidden_writes import uncovered
+from coterie.crdt.types.pncounter import reset_total
+from coterie.gossip.expiry.saved_deadlines import SavedDeadlines
+
+from .name_deadlines import NameDeadlines
+from .options import RestoreOptions
+from .report import EXPIRED, Tally
+from .selection import name_of
+
+
+class LeafVersions(NamedTuple):
+    """The writes of a key in the store, in the backup and after the merge."""
+
+    key: bytes
+    live: Entry
+    saved: Entry
+    merged: Entry
+
+
+class EntryPlanner:
+    """Previews entries and plans their rewrites, without changing the store.
+
+    Args:
+        deadlines: When whole names expire (`Node.expire`).
+        saved_expiry: Knows which writes of the backup have already expired with their name.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        options: RestoreOptions,
+        deadlines: NameDeadlines,
+        saved_expiry: SavedDeadlines,
+    ) -> None:
+        self._store = store
+        self._options = options
+        self._deadlines = deadlines
+        self._saved_expiry = saved_expiry
+
+    def preview(
+        self,
+        key: bytes,
+        leaves: list[LeafVersions],
+        tally: Tally,
+        is_protected: Callable[[Entry], bool],
+    ) -> None:
+        """Count the entry `key` in `tally`.
+
+        `is_protected` returns whether the removal of some live writes needs `allow_removals`.
+        """
+        name, clock, options = name_of(key), self._store.clock, self._options
+        live, saved, merged = self._unexpired_leaves(key, leaves)
+        if options.only is not None and (saved or merged != live):
+            tally.found.add(name)
+
+        # Equal leaves have equal content, which need not be computed again.
+        live_content = content_of(key, live, clock) if live else None
+        merged_content = live_content if merged == live else content_of(key, merged, clock)
+        saved_content = merged_content if saved == merged else content_of(key, saved, clock)
+        final_content = merged_content
+        if saved and (options.undelete or options.overwrite):
+            final_content = self._preview_rewrite(key, merged, saved, tally)
+
+        if live_content is not None:
+            is_lost_whole = merged_content is None or self._deadlines.is_advanced(name)
+            if is_protected(_lost_writes(key, live, merged, is_lost_whole=is_lost_whole)):
+                tally.protected[name] += 1
+        tally.count(*self._deadlines.add_to(name, live_content, final_content, saved_content))
+
+    def plan_rewrite(self, key: bytes, current: Leaves, saved: Leaves) -> Rewrite:
+        """Plan the writes that turn the `current` leaves of an entry back into the `saved` ones."""
+        store, undelete, overwrite = self._store, self._options.undelete, self._options.overwrite
+        has_expired = self._deadlines.has_saved_expired(name_of(key)) or (
+            key in saved and all(is_expired(write[PAYLOAD], store.clock) for write in saved[key])
+        )
+        if has_expired:
+            content = content_of(key, current, store.clock)
+            is_wanted = undelete if content is None else overwrite
+            return Rewrite(content, problem=EXPIRED if is_wanted else "")
+        return plan_rewrite(store, key, current, saved, undelete=undelete, overwrite=overwrite)
+
+    def _unexpired_leaves(
+        self, key: bytes, leaves: list[LeafVersions]
+    ) -> tuple[Leaves, Leaves, Leaves]:
+        """Return the live, the saved and the merged leaves of an entry, without expired writes."""
+        live = {leaf.key: leaf.live for leaf in leaves if leaf.live}
+        saved = {leaf.key: leaf.saved for leaf in leaves if leaf.saved}
+        merged = {leaf.key: leaf.merged for leaf in leaves if leaf.merged}
+        # Leave out the writes that have expired according to the backup.
+        saved = self._saved_expiry.unexpired(key, saved)
+        merged = self._saved_expiry.unexpired(key, merged)
+        # Leave out the writes that have expired according to this member.
+        if (hidden := self._store.hidden.names.get(first_component(key))) is not None:
+            live, merged = uncovered(live, hidden.bounds), uncovered(merged, hidden.bounds)
+        return live, saved, merged
+
+    def _preview_rewrite(self, key: bytes, merged: Leaves, saved: Leaves, tally: Tally) -> Content:
+        """Return the final content of the entry `key`, and count any problem."""
+        rewrite = self.plan_rewrite(key, merged, saved)
+        if rewrite.problem:
+            tally.add_problem(name_of(key), rewrite.problem)
+        # Raise now if the rewrite would exceed a limit, before anything has changed.
+        timestamp = 0  # The limits ignore it.
+        if writes := [(leaf, payloads[0], timestamp) for leaf, payloads in rewrite.writes.items()]:
+            self._store.check_writes(writes)
+        return rewrite.content
+
+
+def _lost_writes(key: bytes, live: Leaves, merged: Leaves, *, is_lost_whole: bool) -> Entry:
+    """Return the visible writes of an entry that the merge takes away.
+
+    These are all of its writes if the merge deletes the entry or lets it expire earlier
+    (`is_lost_whole`). Otherwise, they are the counter parts that the merge removes or resets.
+    """
+    kind = leaf_type(key)
+    if kind in COUNTER_TYPES:
+        live, merged = visible_parts(kind, live), visible_parts(kind, merged)
+    lost_leaves = (
+        writes
+        for leaf, writes in live.items()
+        if is_lost_whole
+        or leaf not in merged
+        or (kind is PNCounter and reset_total(merged[leaf]) > reset_total(writes))
+    )
+    return tuple(
+        write
+        for writes in lost_leaves
+        for write in writes
+        if write[PAYLOAD] is not REMOVED and kind.is_visible((write,))
+    )
