@@ -106,7 +106,7 @@ def completes_query_on_first_response(patch: Any) -> None:
 
 def leaves_without_announcement(patch: Any) -> None:
     """Leave the cluster without announcing it."""
-    patch.setattr(Leave, "begin", lambda self, now, handover: self._finish(now))
+    patch.setattr(Leave, "begin", lambda self, now, time_limit: self._finish(now))
 
 
 def ignores_leave_acks(patch: Any) -> None:
