@@ -6,7 +6,8 @@ increments do so only if the caller waits for the other members anyway. A thread
 block, such as that of an event loop, always decides alone.
 
 "find" is like "get", but raises if a starting node may still receive the missing key. "begin"
-creates a counter and increments it, or returns False if the key exists.
+creates a counter and increments it, or returns False if the key exists. To increment a counter that
+may be missing, a backend calls "begin", and then "increase" if the result is False.
 """
 
 from __future__ import annotations
@@ -41,16 +42,16 @@ def run_calls(
     if wait == "nothing":
         return [_apply(cache, *call) for call in calls]
     with replicated_writes(cache.delegated_writes, commit=wait == "commit"):
-        return [_apply_in_order(cache, *call) for call in calls]
+        return [_apply_via_arbiter(cache, *call) for call in calls]
 
 
-def _apply_in_order(cache: ReplicatedCache, method: str, *arguments: Any) -> Any:
+def _apply_via_arbiter(cache: ReplicatedCache, method: str, *arguments: Any) -> Any:
     """Apply a call of a caller that waits anyway, and let the key's arbiter order increments."""
     if method == "begin":
         key, _by, ttl = arguments
         if cache.needs_arbiter(key, ttl):
-            # Create the counter through the arbiter. "begin" then returns False, and the caller
-            # falls back to "increase".
+            # Another member is the arbiter, and must order the first increment too. Create the
+            # counter with 0, so that "begin" returns False and the backend calls "increase".
             _apply(cache, "add", key, 0, ttl)
     elif method == "increase":
         key, by = arguments

@@ -11,9 +11,13 @@ A fully reset part is never continued, because its owner may have garbage-collec
 increment starts a part under a fresh key: `LANE/REPLICA.NUMBER`, or `LANE/NUMBER` if the replica
 created the lane.
 
-A reset part remains as a tombstone. If a member other than the lane's owner removes it, the totals
-are kept in case the owner returns: in `erased` after an erasure, and otherwise in the *archive*. A
-lane also carries an ID for writes to shards, so that restarts do not grow their causal contexts.
+A reset part remains as a tombstone, which normally only the lane's owner removes. Other members
+remove it if the application *erases* the counter, or if the lane has no owner. They then keep the
+part's totals in case the owner returns: in `erased` in the first case, and in an internal map
+called the *archive* in the second.
+
+A lane also carries an ID for writes to sharded maps, so that restarts do not add writers to the
+causal contexts of the shards.
 """
 
 from __future__ import annotations
@@ -53,7 +57,7 @@ class LaneWriter:
         self.archive_sizes: dict[str, int] = {}
         """The encoded size of each block of the archive."""
         self.unchecked_parts: dict[bytes, None] = {}
-        """The changed keys that may be parts in `archived_lanes`."""
+        """The changed keys that may be archived parts, whose reset must then be applied again."""
         self.writer_ids: dict[str, WriterId] = {}
         """The IDs for sharded writes that this process has created or received, by lane."""
         self._writer_id_count = 0
@@ -66,6 +70,7 @@ class LaneWriter:
         """Return a fresh part name in the current lane."""
         # The update's dot would not be unique, because a rolled-back batch reuses its counters.
         self._part_count += 1
+        # A lane's name starts with the ID of the replica that created it. All IDs have one length.
         author = "" if self.lane.startswith(self._replica) else f"{self._replica}."
         return self.prefix() + f"{author}{self._part_count:x}".encode()
 

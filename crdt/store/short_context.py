@@ -3,7 +3,7 @@
 The receiver of a leaf must learn which writes of the key the sender knows to be dead. The sender's
 full context says so, but has an entry for every replica. With 200 members, the context is far
 larger than the write that it accompanies. (A *leaf* is a key with its live writes, a *fragment* is
-the set of leaves in one message, and a write is *stable* once all replicas have seen it.)
+the set of leaves in one message, and a write is *stable* once all replicas have committed it.)
 
 The obvious design sends only the dot that the write has replaced. Suppose that A and B both have
 B's write `b1` to a key, and that A overwrites the key twice:

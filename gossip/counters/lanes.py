@@ -144,19 +144,22 @@ class Lanes:
         self.writer = store.enable_lanes()
         self._erased_parts = ErasedParts(shared, store, maps, self.writer)
         self.archive = ArchivedParts(shared, store, maps, self.writer, self._unowned_lanes)
-        self._created = store.replica
+        self._default_lane = store.replica
         """The lane that this process created, and uses by default. It never has a record."""
         self._created_count = 0
         self._records: dict[str, LaneRecord] = {}
         """The records that have only one version."""
         self._owned: dict[str, None] = {}
-        """The recorded lanes that this process owns. It increments only in these and `_created`."""
+        """The recorded lanes that this process owns, besides `_default_lane`."""
         self._unchecked: dict[str, None] = {}
         """Lanes whose records have changed, or name this process while it is still catching up."""
         self._claims: dict[str, PendingClaim] = {}
         self._requests: deque[LaneRequest] = deque()
         self._is_caught_up = False
         """Whether this process has the cluster's data, which it needs before claiming lanes."""
+
+        # A starting process wants a lane, asks one keeper at a time (`_is_requesting`), and then
+        # waits for the granted lane's record (the timer "granted"). Readiness waits meanwhile.
         self._wants_lane = True
         """False once this process has received a lane that it asked for, or is leaving."""
         self._asked: set[str] = set()
@@ -174,17 +177,18 @@ class Lanes:
     @property
     def has_lane(self) -> bool:
         """Whether this process has a lane worth handing off."""
-        return bool(self._owned) or self.writer.last_used_lane == self._created
+        return bool(self._owned) or self.writer.last_used_lane == self._default_lane
 
     @property
     def is_busy(self) -> bool:
         """Whether a lane is being transferred to this process."""
-        is_granted = "granted" in self._timers and self.writer.lane == self._created
+        is_granted = "granted" in self._timers and self.writer.lane == self._default_lane
         return bool(self._is_requesting or is_granted or self._claims or self._unchecked)
 
     @property
     def _needs_lane(self) -> bool:
-        return self._wants_lane and self.writer.lane == self._created
+        """Whether this process wants a lane, and has not inherited one in the meantime."""
+        return self._wants_lane and self.writer.lane == self._default_lane
 
     # Ownership.
 
@@ -223,7 +227,8 @@ class Lanes:
             del self._unchecked[lane]
         writer = self.writer
         # Switch to an inherited lane, unless this process has already written in its own.
-        if self._owned and writer.lane == self._created and writer.last_used_lane != self._created:
+        is_default_unused = writer.last_used_lane != self._default_lane
+        if self._owned and writer.lane == self._default_lane and is_default_unused:
             writer.lane = next(iter(self._owned))
 
     def _take(self, lane: str, record: LaneRecord) -> None:
@@ -239,7 +244,7 @@ class Lanes:
     def _disown(self, lane: str) -> None:
         self._owned.pop(lane, None)
         if self.writer.lane == lane:
-            self.writer.lane = self._created
+            self.writer.lane = self._default_lane
 
     def _write(self, lane: str, record: LaneRecord) -> None:
         optional = [record.writer_id] if record.writer_id else []
@@ -251,9 +256,9 @@ class Lanes:
     def _hand_off(self, lane: str, record: LaneRecord) -> None:
         """Write the record that transfers or parks a lane, and stop using the lane."""
         # Later increments need a new default lane.
-        if lane == self._created:
+        if lane == self._default_lane:
             self._created_count += 1
-            self._created = f"{self._store.replica}{self._created_count}"
+            self._default_lane = f"{self._store.replica}{self._created_count}"
         self._disown(lane)
         writer_id = self.writer.writer_ids.pop(lane, None)
         if writer_id is not None and not record.acceptors:
@@ -272,7 +277,7 @@ class Lanes:
         self._request_lane(now)
         with self._shared.housekeeping():
             self._collect_tombstones(now)
-            self._erased_parts.run_pending((self._created, *self._owned), now)
+            self._erased_parts.run_pending((self._default_lane, *self._owned), now)
             self.archive.run_pending(now)
         for lane in self._owned:
             # Remove a writer ID that has been taken, or a crash would leave it there forever.
@@ -296,7 +301,7 @@ class Lanes:
     def _collect_tombstones(self, now: int) -> None:
         """Remove the tombstones in the lanes that this process owns."""
         tombstones = self.writer.tombstones
-        for lane in (self._created, *self._owned):
+        for lane in (self._default_lane, *self._owned):
             if lane not in tombstones:
                 continue
             keys = [*islice(tombstones[lane], MAX_TOMBSTONES_PER_SLICE * self._shared.pacer.slices)]
@@ -428,7 +433,8 @@ class Lanes:
             if not self._claim_parked_lane(now):
                 break
         # An unchecked lane may be one that this process is about to own.
-        return len(self._claims.keys() | self._unchecked.keys()) > needed_here
+        incoming_lanes = self._claims.keys() | self._unchecked.keys()
+        return len(incoming_lanes) > needed_here
 
     def hand_off_all(self, successor: Claim | None, recent: Iterable[str]) -> None:
         """Hand all lanes to `successor`, or park them, because this member stops.
@@ -439,8 +445,8 @@ class Lanes:
         """
         self._check_ownership()
         me, lanes = self._membership.me, [*self._owned]
-        if self.writer.lane == self._created and self.writer.last_used_lane == self._created:
-            lanes.append(self._created)
+        if self.writer.lane == self.writer.last_used_lane == self._default_lane:
+            lanes.append(self._default_lane)
         own = [directory_id(me.key)] if has_disk(me.extensions) else []
         # A lane that goes to a member without a disk is lost when the whole cluster stops.
         if successor is not None and (has_disk(successor.extensions) or not own):
@@ -496,7 +502,8 @@ class Lanes:
             if len(body) < MAX_CLAIM_BYTES and has_disk(me.extensions)
             else []
         )
-        if [_encode_claim(lane, dot, directory_id(me.key)) for dot, _ in versions] == [body]:
+        stored_claims = [_encode_claim(lane, dot, directory_id(me.key)) for dot, _ in versions]
+        if len(stored_claims) == 1 and stored_claims[0] == body:
             self._when_saved(partial(respond, YES), now)
         else:
             respond(NO, now)

@@ -93,6 +93,7 @@ class RemovalScheduler:
         self._membership = shared.membership
         self._store = store
         self._hidden = store.hidden
+        """The expired writes, which the store hides from readers until they are removed."""
         self._deadlines = Deadlines(store)
         self._names = names
         self._steps = steps
@@ -100,7 +101,7 @@ class RemovalScheduler:
         self._reschedule = reschedule
         self.quorum: Quorum
         """Set by the owner before any name is scheduled."""
-        self._to_remove = NameQueue()
+        self._next_steps = NameQueue()
         """The expired names, by the time of their next step."""
         self._unstable: OrderedDict[str, None] = OrderedDict()
         """The expired names that wait for their barriers, oldest barrier first."""
@@ -116,32 +117,33 @@ class RemovalScheduler:
         if self._hidden.has_replaced_parts(prefix) and state.latest and state.latest.is_irrevocable:
             # A counter stores the running total of each writer. If a total of 5 has expired, and a
             # merge replaces it with 7, the counter must read 2. Possibly no other member has seen
-            # the 5, so this member subtracts it at once, without waiting for its turn.
-            self._to_remove.set(name, now)
+            # the 5, so this member takes the step that subtracts it without waiting for its turn.
+            self._next_steps.set(name, now)
         elif name not in self._unstable:
             at = now + self._takeover_delay(name, self._hidden.estimate_keys(prefix))
-            self._to_remove.set(name, min(at, self._to_remove.times.get(name, at)))
+            self._next_steps.set(name, min(at, self._next_steps.times.get(name, at)))
 
     def cancel(self, name: str) -> None:
-        if name in self._to_remove.times:
-            self._to_remove.set(name, None)
+        if name in self._next_steps.times:
+            self._next_steps.set(name, None)
         self._unstable.pop(name, None)
         self._grace_periods.pop(name, None)
 
     def delay(self, now: int) -> int:
         """Return the time until `run_slice` should be called."""
         if not self._unstable:
-            return self._to_remove.delay(now)
+            return self._next_steps.delay(now)
         if self._first_stable() is not None:
             return 0
-        return min(self._to_remove.delay(now), STABILITY_CHECK_INTERVAL_NS)
+        return min(self._next_steps.delay(now), STABILITY_CHECK_INTERVAL_NS)
 
     def run_slice(self, now: int) -> None:
         """Take the steps that are due, up to the budget of one slice."""
         self._release_stable_names(now)
         self._keep_stability_advancing()
         budget, store, names = MAX_EXPIRED_KEYS_PER_SLICE, self._store, self._names
-        while budget > 0 and (name := self._to_remove.pop_due(now)) is not None:
+        while budget > 0 and (name := self._next_steps.pop_due(now)) is not None:
+            step_budget = budget
             # Looking at a name costs as much as removing this many keys.
             budget -= KEYS_PER_NAME
             # Time or an update may have changed the state since the name was queued.
@@ -159,7 +161,7 @@ class RemovalScheduler:
             counter = store.context.last(store.replica)
             wait = self._steps.advance(
                 name,
-                budget + KEYS_PER_NAME,
+                step_budget,
                 may_confirm=may_confirm and not self._is_behind(now),
                 is_stable=self._is_stable(name),
             )
@@ -172,10 +174,12 @@ class RemovalScheduler:
         if wait is Wait.STABILITY:
             self._unstable[name] = None
         elif wait is Wait.NEXT_SLICE:
-            self._to_remove.set(name, now if self._shared.pacer.slices > 1 else now + MILLISECOND)
+            # Under load, a pause between the slices would let expired names accumulate.
+            is_under_load = self._shared.pacer.slices > 1
+            self._next_steps.set(name, now if is_under_load else now + MILLISECOND)
         elif wait is Wait.CONFIRMATION:
             delay = min(max(MIN_RETRY_INTERVAL_NS, self._age(name) // 4), MAX_RETRY_INTERVAL_NS)
-            self._to_remove.set(name, grace.ends_at if now < grace.ends_at else now + delay)
+            self._next_steps.set(name, grace.ends_at if now < grace.ends_at else now + delay)
 
     def _update_grace_period(self, name: str, state: ExpiredName, now: int) -> None:
         cutoff_time, ends_at = self._grace_periods.get(name, (None, now))
@@ -239,7 +243,7 @@ class RemovalScheduler:
             if (name := self._first_stable()) is None:
                 break
             del self._unstable[name]
-            self._to_remove.set(name, now + self._takeover_delay(name))
+            self._next_steps.set(name, now + self._takeover_delay(name))
 
     def _keep_stability_advancing(self) -> None:
         """Repeat a replicated write if a name waits for stability while the log is empty.

@@ -105,17 +105,13 @@ class ContextExchange:
         if data_hash.uncommitted:
             # The local hash cannot tell the member which of them are on disk here.
             self.report(member, is_equal=True)
-        recorded = None
-        if (known := self._progress.by_name.get(member.name)) is not None:
-            recorded = known.committed if known.has_disk else known.reported
-        is_new = recorded is None or recorded is not data_hash.context_copy
-        if is_new:
+        if not self._has_recorded_local_context(member.name):
             self._record_equal_context(member.name, epoch, remote, now)
-        elif store.log or store.queues.unlogged_keys or store.update_log.evicted.garbage:
-            # The previous truncation may have been waiting for an absent member.
+        elif store.has_garbage:
+            # Nothing is new, but the previous truncation may have waited for an absent member.
             self._stability.schedule_truncation(now)
 
-        # Equal leaves matter only if they end an earlier difference.
+        # Compare the checksums. Equal checksums matter only if they end an earlier difference.
         if remote != local or self._divergence.differs_since:
             self._divergence.compare(member.name, remote, now)
 
@@ -124,6 +120,17 @@ class ContextExchange:
         self.report(member)
         if now >= self._busy_until:
             self._pull_client.schedule(member.name, None, now)
+
+    def _has_recorded_local_context(self, name: str) -> bool:
+        """Return whether an earlier probe has shown that member `name` has the local context.
+
+        `_record_equal_context` records a copy of the context, and `DataHash` reuses that copy until
+        the store changes. An idle member therefore compares only two references per probe.
+        """
+        known, local = self._progress.by_name.get(name), self._data_hash.context_copy
+        if known is None or local is None:
+            return False
+        return local is (known.committed if known.has_disk else known.reported)
 
     def _record_equal_context(self, name: str, epoch: int, remote: bytes, now: int) -> None:
         context = self._data_hash.hashed_context()
@@ -135,6 +142,7 @@ class ContextExchange:
     def report(self, member: Claim, *, is_equal: bool = False) -> None:
         """Send the local context to `member`, or only its hash if the member has the same."""
         summary = b"" if is_equal else self._store.summary()
+        # A member with the same context can compare checksums, even before the commit here.
         data_hash = self._data_hash.compute(even_uncommitted=is_equal)
         uncommitted = b""
         if spans := self._data_hash.uncommitted:
@@ -155,10 +163,13 @@ class ContextExchange:
     def on_report(self, report: ContextReport, sender: Claim, now: int) -> None:
         """Record which updates `sender` has, and which of them it has committed."""
         store = self._store
+        # The context below must not include the writes of an unfinished batch. A batch is open here
+        # only if the application awaits inside it, which is an error that `batch` reports.
         store.abort_open_batch()
         if report.context:
             context = decode_fragment(store, report.context).known
         elif report.data_hash.startswith(self._data_hash.compute()[:CONTEXT_HASH_BYTES]):
+            # The sender has omitted its context, because it equals the local context.
             context = store.context.copy()
             self._divergence.compare(sender.name, report.data_hash, now)
         else:
@@ -209,6 +220,7 @@ def _without(context: CausalContext, dots: CausalContext) -> CausalContext:
     A baseline is a version vector that the members share, and that their contexts need not repeat.
     """
     baseline = context.baseline
+    # A version vector has no holes, so drop the baseline if some of `dots` are part of it.
     if any(low <= baseline.vector.get(replica, 0) for replica, low, _ in dots.spans()):
         return CausalContext(context.beyond(dots))
     return CausalContext(context.without_baseline().beyond(dots), baseline)

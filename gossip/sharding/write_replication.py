@@ -200,6 +200,7 @@ class WriteReplicator:
         replica = self._replicas.by_shard.get(job.request.shard)
         writes = () if replica is None else replica.shard.writes(job.request.key)
         live_dots = [(writer, counter) for _, writer, counter, _ in writes]
+        # If the replica has been dropped since, there is no evidence of a later write.
         is_live = replica is None or job.dot in live_dots
         return is_live and job.request.operation == Operation.PUT
 
@@ -212,21 +213,30 @@ class WriteReplicator:
     def _acknowledge_if_confirmed(self, job: ReplicationJob, now: int) -> None:
         if job.has_responded or len(job.confirmed) < job.request.required_acks:
             return
-        deadline = job.origin.deadline
-        job.lag_deadline = job.lag_deadline or min(now + MAX_LAG_WAIT_NS, deadline)
-        if job.hedges < COMPLETE_REPLICA_HEDGES and self._awaits_complete_replica(job):
-            wait_until = deadline - self._ack_margin(job.origin)
-            if now < wait_until:
-                # The next hedge checks again. On a slow link, it may be due too late or not at all.
-                if (self._timers.deadline(job) or deadline) > wait_until:
-                    self._timers.set(job, wait_until, partial(self._hedge, job))
-                return
+        job.lag_deadline = job.lag_deadline or min(now + MAX_LAG_WAIT_NS, job.origin.deadline)
+        if self._defer_for_complete_replica(job, now):
+            return
         job.has_responded = True
         self._timers.stop(job)
+        # The response has the write's dot, the result of an atomic operation or None, and
+        # optionally the time for which the originator should wait for lagging replicas.
         response = [STORED, *job.dot, job.applied and job.applied.result]
         if not job.confirmed.issuperset(job.targets):
             response.append(self._begin_lag_wait(job, now))
         job.origin.respond(response, now)
+
+    def _defer_for_complete_replica(self, job: ReplicationJob, now: int) -> bool:
+        """Return whether to wait for a complete replica, and if so, schedule the next check."""
+        if job.hedges >= COMPLETE_REPLICA_HEDGES or not self._awaits_complete_replica(job):
+            return False
+        wait_until = job.origin.deadline - self._ack_margin(job.origin)
+        if now >= wait_until:
+            return False
+        # The next hedge checks again. On a slow link, it may be due too late or not at all.
+        next_hedge = self._timers.deadline(job)
+        if next_hedge is None or next_hedge > wait_until:
+            self._timers.set(job, wait_until, partial(self._hedge, job))
+        return True
 
     def _ack_margin(self, origin: Originator) -> int:
         """Return how long before its deadline `origin` must be sent the acknowledgment.
@@ -274,7 +284,7 @@ class WriteReplicator:
         if not names or now >= job.lag_deadline:
             self._end_lag_wait(job, now)
             return
-        # After an outage of two seconds, the request's own backoff would outlast the wait.
+        # After a short outage, the request's own backoff could outlast `MAX_LAG_WAIT_NS`.
         for name in names:
             self._requests.retransmit(job.attempts[name].number, now)
         delay = 2 * max(map(self._requests.hedge_delay, names))

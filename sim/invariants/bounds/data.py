@@ -42,7 +42,7 @@ def _name_expiry(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "arrivals of deadlines", len(expiry._known_after), timed_names
     yield "names to hide", len(expiry._to_hide.times), timed_names
     yield "expired names", len(expiry._names.expired), timed_names
-    yield "names to remove", len(expiry._removals._to_remove.times), timed_names
+    yield "names to remove", len(expiry._removals._next_steps.times), timed_names
     yield "names that wait for stability", len(expiry._removals._unstable), timed_names
     yield "grace periods of names", len(expiry._removals._grace_periods), timed_names
     yield "names that have just expired", len(expiry._races.unscheduled), timed_names
