@@ -15,6 +15,10 @@ def count(net, peer, seconds=10):
         expire(net, peer, "quota", seconds)
 
 
+def restart(net, name):
+    return net.peer(name, join=[address_of("n0"), address_of("n1")], recovered={**net.disks[name]})
+
+
 def values(net):
     return {peer.counter("quota").value for peer in net.peers.values()}
 

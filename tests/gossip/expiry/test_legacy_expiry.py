@@ -7,7 +7,7 @@ from coterie.gossip.expiry.deadlines import data_prefix
 from coterie.gossip.expiry.entry_expiry import MAX_EXPIRED_KEYS_PER_SLICE
 from coterie.gossip.member import PROTOCOL
 from tests.gossip.expiry import test_name_expiry as common
-from tests.gossip.expiry.clusters import cluster, expire, nearly_expired, values
+from tests.gossip.expiry.clusters import cluster, expire, nearly_expired, restart, values
 
 
 @pytest.fixture(autouse=True)
@@ -15,6 +15,7 @@ def _all_members_are_old(monkeypatch):
     monkeypatch.setattr(legacy_expiry, "CUTOFF_PROTOCOL", PROTOCOL + 1)
 
 
+# These tests run a second time, under the rules of the old release.
 test_late_increment = common.test_late_increment_does_not_count_in_the_next_window
 test_unsent_increment = common.test_unsent_increment_on_a_disk_expires
 test_overtaking_write = common.test_write_that_overtakes_the_expiry_survives
@@ -78,7 +79,7 @@ def test_late_write_expires_if_its_member_returns_after_the_upgrade(monkeypatch)
     a.counter("quota").increment(100)
     net.run(20)
     monkeypatch.setattr(legacy_expiry, "CUTOFF_PROTOCOL", PROTOCOL)
-    c = common.restart(net, "n2")
+    c = restart(net, "n2")
     net.run(60)
     assert values(net) == {100}
     assert not c.store.removals

@@ -18,7 +18,7 @@ from coterie.gossip.expiry.removal_steps import RemovalSteps
 from coterie.gossip.lifecycle.saved_state import key_ranges, load_store
 from coterie.gossip.persistence import Persistence
 from coterie.gossip.timing import SECOND
-from tests.gossip.expiry.clusters import cluster, count, expire, nearly_expired, values
+from tests.gossip.expiry.clusters import cluster, count, expire, nearly_expired, restart, values
 from tests.gossip.virtual_network import VirtualNetwork, address_of
 
 
@@ -26,10 +26,6 @@ def is_clean(net):
     """Return whether no member hides writes or stores cutoffs."""
     stores = [peer.store for peer in net.peers.values()]
     return not any(store.hidden.names or store.count(CUTOFFS_SECTION) for store in stores)
-
-
-def restart(net, name):
-    return net.peer(name, join=[address_of("n0"), address_of("n1")], recovered={**net.disks[name]})
 
 
 def test_ttl_follows_the_deadline_on_all_members():
