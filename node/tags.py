@@ -24,6 +24,8 @@ def set_tags(runtime: Runtime, tags: Mapping[str, str]) -> None:
 class Tags(MutableMapping[str, str]):
     """Short strings that other members see along with this member's name.
 
+    Read and change the tags like a `dict`.
+
     Each change is atomic, and changes with no `await` between them are sent together. Invalid or
     oversized tags raise `ConfigError` and change nothing. A restart resets the tags to the
     configured values.

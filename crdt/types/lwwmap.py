@@ -46,6 +46,8 @@ NO_DEFAULT: Value = object()
 class LWWMap(Replicated, DictMethods[Value]):
     """A last-writer-wins map from `str` or `bytes` to plain values. Iterates in key order.
 
+    Besides the methods below, it has those of any mapping, such as `get`, `keys` and `in`.
+
     >>> a = LWWMap("a")
     >>> b = a.fork("b")
     >>> a["theme"] = "dark"

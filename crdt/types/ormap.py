@@ -42,6 +42,7 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
 
     The accessors, such as `counter` and `set`, return live views. They raise `CrdtError` if the key
     already holds a different type. Reading the map like a `dict` returns copies, as in `value`.
+    This includes the methods of any mapping, such as `get`, `keys` and `in`.
 
     >>> a = ORMap("a")
     >>> delta = a.map("cart").counter("milk").increment(2)

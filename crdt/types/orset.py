@@ -46,7 +46,7 @@ class ORSet(Replicated, SetMethods):
     """An observed-remove set, in which an add wins over a concurrent remove.
 
     Elements are plain values and are compared by type and value. Lists become tuples, and dicts are
-    not allowed.
+    not allowed. The set also has the operators of a built-in set, and `isdisjoint`.
 
     >>> a = ORSet("a")
     >>> delta = a.add("milk")
