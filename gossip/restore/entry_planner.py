@@ -136,9 +136,9 @@ class EntryPlanner:
         if rewrite.problem:
             tally.add_problem(name_of(key), rewrite.problem)
         # Raise now if the rewrite would exceed a limit, before anything has changed.
-        timestamp = 0  # The limits ignore it.
-        if writes := [(leaf, payloads[0], timestamp) for leaf, payloads in rewrite.writes.items()]:
-            self._store.check_writes(writes)
+        for leaf, payloads in rewrite.writes.items():
+            # The limits ignore the timestamp of a write, so it is 0 here.
+            self._store.check_writes([(leaf, payload, 0) for payload in payloads])
         return rewrite.content
 
 

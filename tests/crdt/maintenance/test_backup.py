@@ -9,8 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.crdt import CrdtError, LWWMap, ORMap, ORSet, PNCounter
+from coterie.crdt import CrdtError, LWWMap, MVRegister, ORMap, ORSet, PNCounter
 from coterie.crdt.maintenance.backup import Backup, ranges
+from coterie.crdt.store.write_limits import WriteLimits
 from coterie.gossip.restore.options import RestoreOptions
 from coterie.gossip.restore.replicated import StoreRestore
 from coterie.gossip.restore.report import Tally
@@ -316,3 +317,16 @@ def test_any_mix_of_full_and_selective_restores_follows_the_source(rounds):
         expected |= {name: values(source).get(name) for name in only or "abc"}
         existing = {name: value for name, value in expected.items() if value}
         assert values(standby) == values(follower) == existing
+
+
+@pytest.mark.parametrize("texts", [("short", "x" * 200), ("x" * 200, "y")])
+def test_preview_checks_every_concurrent_value_against_the_limits(texts):
+    source, other = new_store("source"), new_store("other")
+    for store, text in zip((source, other), texts, strict=True):
+        store.open("r", MVRegister).set(text)
+    pull(other, source)
+    backup = take_backup(source)
+    source.open("r", MVRegister).set("later")
+    source.set_limits(WriteLimits(value=100))
+    with pytest.raises(CrdtError, match="exceeds the max_value limit"):
+        previewed(backup, source, overwrite=True)
