@@ -84,6 +84,13 @@ class Service:
             cost = Cost(*map(min, cost, await self._sample(operation, REPLICATION_SECONDS)))
         return cost
 
+    async def _drop_sample_names(self):
+        """Drop the names that samples have created, or more retries would make `names` costlier."""
+        if names := self.node.names("new-"):
+            for name in names:
+                self.node.drop(name)
+            await trio.sleep(REPLICATION_SECONDS)
+
     async def measure(self, limits):
         """Return the cost of each operation, and of an idle minute."""
         await self.cluster.converged(timeout=120)
@@ -91,6 +98,7 @@ class Service:
         costs = {"idle minute": await self._sample(lambda *_: None, 60)}
         for label, operation in (OPERATIONS | WHOLE_STORE_OPERATIONS).items():
             costs[label] = await self._cheapest(operation, limits.get(label))
+            await self._drop_sample_names()
         return costs
 
 
