@@ -33,7 +33,7 @@ UNSAFE_VARIANTS = {
         Bug(
             f"{LANES}._hand_off",
             "record = ",
-            "self.writer.writer_ids[self._created] = writer_id; record = ",
+            "self.writer.writer_ids[self._default_lane] = writer_id; record = ",
         )
     ],
     "pass on the ID without its counters": [
