@@ -24,9 +24,9 @@ only together with its effect, and a message carries the entire state of each of
 one of its keys may reveal the batch's effect, so a message lists the batches that it *depends* on,
 and a replica that would be left with part of one rejects the message.
 
-**Ownership.** This file has the operations that applications and the node call. The base class,
-`TrackingKernel`, applies every change atomically, and reports it to the log and the indexes. Code
-outside `crdt` may read the store and empty its `queues`, but assigns no attribute.
+**Ownership.** The base class, `TrackingKernel`, applies every change atomically, and reports it to
+the log and the indexes. `Store` adds named values, messages, garbage collection and persistence.
+Code outside `crdt` may read the store and empty its `queues`, but assigns no attribute.
 """
 
 from __future__ import annotations
@@ -103,14 +103,14 @@ class Store(TrackingKernel):
         #     expiries       The times at which the writes with a TTL expire.
         #     timed_names    The names that have a deadline (`Node.expire`), by their key prefix.
         #     hidden         The writes that readers must not see, because that deadline has passed.
-        #     version        Increases with every change.
+        #     version        Increases with every local update and every merge.
         #
         # Two inherited methods make the tables consistent before the node reads them.
         # `abort_open_batch` rolls back a batch whose block is waiting, and
         # `complete_pending_change` finishes a change that an exception has interrupted.
         super().__init__(replica, clock)
         self.baselines: dict[bytes, Baseline] = {}
-        """The recent baselines by ID, oldest first."""
+        """The recent baselines by ID, oldest first. The context's own baseline is never dropped."""
         self._summary_cache = (-1, b"")
         """A `version`, and the result of `summary` at that version."""
         self._messages = MessageBuilder(self, self.removals, self.update_log, self.leaf)
@@ -470,7 +470,7 @@ class Store(TrackingKernel):
 
     @property
     def stable(self) -> CausalContext:
-        """A copy of the dots that are known to be stable.
+        """A copy of the dots that have left the log because they are stable.
 
         It also has the dots of a recent range sync, which logs nothing.
         """

@@ -20,8 +20,11 @@ The only shortcut is `write`, which performs the same steps inline.
 message that lacks the removal's dot. B could then reach the same context as another member, but
 with a different state, and comparing contexts would never reveal the difference. The second table,
 `removals`, therefore holds each removal as a write with the payload `REMOVED`, for as long as its
-dot is in the log. Merges, messages and the disk use both tables, whereas readers use only
-`entries`.
+dot is in the log.
+
+Merges, messages and the disk use both tables, whereas readers use only `entries`. That makes
+`removals` useful for a second purpose: when a whole name expires (`Node.expire`), its live writes
+are *hidden* from readers by moving them there.
 """
 
 from __future__ import annotations
@@ -74,14 +77,17 @@ class TrackingKernel(Kernel):
     def __init__(self, replica: str, clock: HybridClock) -> None:
         # Besides the tables in the module docstring, these fields are inherited:
         #
-        #     expiries      The index of the writes that have a TTL.
-        #     timed_names   The names that have a deadline (`Node.expire`), by their key prefix.
-        #     lanes         Chooses which part of each counter this replica writes, if set.
-        #     join_count    Counts merges, so that counters know when to recompute their caches.
+        #     expiries        The index of the writes that have a TTL.
+        #     timed_names     The names that have a deadline (`Node.expire`), by their key prefix.
+        #     lanes           Chooses which part of each counter this replica writes, if set.
+        #     join_count      Counts merges, so that counters know when to recompute their caches.
+        #     last_counter    The counter of the latest local update.
+        #     _base_context   A snapshot of `context` that consecutive calls of `write` share. The
+        #                     kernel resets it to None after a merge, and `write` then renews it.
         super().__init__(replica, clock, StoreSchema)
         self._lock: MutationLock | None = MutationLock()
         self.removals: dict[bytes, Entry] = {}
-        """The recent removals of each key, and its writes that `hidden` keeps from readers."""
+        """The recent removals of each key, and its hidden writes."""
         self.open_batch: OpenBatch | None = None
         """The batch whose block is running. Its updates are not logged, queued or announced."""
         self.version = 0
@@ -173,10 +179,12 @@ class TrackingKernel(Kernel):
         keys += [key for key in self.hashes.changed if key.startswith(prefix)]
         return [key for key in dict.fromkeys(keys) if key in self.entries]
 
-    # Applying a change. A `Change` has these fields:
+    # Applying a change. These fields of a `Change` matter here:
     #
     #     leaves, removed_keys, removals   The new state of the keys that it changes.
-    #     new_dots                         The dots to log for each key.
+    #     new_dots, batches                The dots to log for each key, and the batches among them.
+    #     is_local                         It has new local updates, and is no merge or rollback.
+    #     first_counter, is_batch          The first counter of these, and whether they are atomic.
     #     truncated                        The dots that enter the context without log entries.
     #     range_sync                       The progress of the range sync, if it merges a key range.
 
@@ -318,9 +326,9 @@ class TrackingKernel(Kernel):
             if writer != replica:
                 self.short_contexts.before_write(key, previous)
                 break
-        # A delta's context normally covers the replaced writes. But it omits the baseline, so with
-        # a baseline the delta must name those writes.
-        replaced = () if self.context._baseline is NO_BASELINE else previous
+        # A delta replaces the writes whose dots are in `base`. If the members share a *baseline* of
+        # old dots, `base` omits those dots, so the delta must list the replaced writes itself.
+        replaced = previous if self.context._baseline is not NO_BASELINE else ()
         if self.open_batch is not None:
             self._check_writable()
             if self.open_batch is None:
@@ -384,12 +392,13 @@ class TrackingKernel(Kernel):
     # At its end, the writes are rolled back, and their net effect is applied as a single change.
     #
     # A batch is *aborted* if it is rolled back earlier, and its block then fails. A batch is
-    # *abandoned* if an interrupt has skipped the exit of the `with` statement. The next user of the
-    # store closes an abandoned batch.
+    # *abandoned* if an interrupt has skipped the exit of the `with` statement. The store notices
+    # this when the block's frame is freed, or when a threaded node sets `Block.has_exited` after
+    # the block. The next user of the store then closes the batch.
 
     @contextmanager
     def run_batch(self, block: Block) -> Iterator[None]:
-        """Run `block` as a batch. A wrapper of `batch` uses `block` to report the block's end."""
+        """Run the body of the `with` statement as a batch. `block` identifies its task."""
         self._check_writable()
         if self.open_batch is not None:
             yield
@@ -414,7 +423,7 @@ class TrackingKernel(Kernel):
 
     @property
     def has_batch_exited(self) -> bool:
-        """Whether a batch is still open although its wrapper has reported the end of the block."""
+        """Whether a batch is still open although `Block.has_exited` has been set."""
         return self.open_batch is not None and self.open_batch.block.has_exited
 
     @has_batch_exited.setter
@@ -442,6 +451,7 @@ class TrackingKernel(Kernel):
     @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def _begin_batch(self, open_batch: OpenBatch) -> None:
         self.complete_pending_change()
+        # The block changes only the local counter in the context, so the rollback needs no copy.
         open_batch.context = self.context
         open_batch.last_counter = self.context._vector.get(self.replica, 0)
         self.open_batch = open_batch
@@ -536,8 +546,9 @@ class TrackingKernel(Kernel):
         self, key: bytes, remote: Entry, key_context: KeyContext, known: CausalContext
     ) -> bool:
         if not remote:
-            # The sender has already collected the garbage of this key, so only dead dots arrive. A
-            # later push of the key must name them, because its receiver may still have the writes.
+            # The sender has removed the key and dropped the removal, so only the dots of removed
+            # writes arrive. A third member may still have those writes. If this member writes the
+            # key again, its push must therefore name these dots.
             dead_dots = key_context.covered
             latest = {replica: last for replica, _, last in dead_dots}
             self.short_contexts.on_collected(key, latest.items())

@@ -42,7 +42,7 @@ from .announced_data import AnnouncedData
 from .missing_members import MissingMembers
 from .seed_wait import SeedWait, WaitState
 
-MAX_CLAIMS_PER_RELEASE = 4
+MAX_CLAIMS_PER_ADMISSION = 4
 """Maximum number of claims sent with the admission that releases a waiting member. This many
 usually fit in one datagram.
 """
@@ -172,5 +172,5 @@ class AdmissionResponder:
         no others, the seed would become ready, and `acks="all"` would ignore the rest.
         """
         others = [c for c in self._membership.full_others() if c.name not in released]
-        oldest = nsmallest(MAX_CLAIMS_PER_RELEASE, others, key=lambda claim: claim.epoch)
+        oldest = nsmallest(MAX_CLAIMS_PER_ADMISSION, others, key=lambda claim: claim.epoch)
         return [encode_claims([*map(encode_claim, oldest)])] if oldest else []

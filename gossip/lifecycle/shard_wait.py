@@ -18,7 +18,7 @@ def should_wait_for_shards(handoff: Handoff, rebalancer: Rebalancer, now: int) -
     """Return whether to extend the handoff of shards beyond its deadline."""
     progress, may_store = rebalancer.leave_progress, partial(_may_store_shards, rebalancer)
     rebalancer.placement.refresh()
-    if not handoff.has_time(now) or not progress.has_transferable_replicas():
+    if not handoff.may_extend(now) or not progress.has_transferable_replicas():
         return False
     recipients = [*filter(may_store, handoff.remaining_members())]
     if recipients and handoff.check_progress(now):

@@ -18,8 +18,10 @@ P's data.
     replica          This cluster   A copy                           Another cluster
     --------------   ------------   ------------------------------   ------------------------------
     Ran here         No             Yes                              If the backup lacks the write
-    Taken over       No             Unless it is taken over again    Unless it is taken over again
+    Taken over       No             Yes (*)                          Yes (*)
     Only imported    No             If the copy only imported it     No
+
+(*) Except if this restore uses `take_rights` too, with another backup of the lost cluster.
 """
 
 from __future__ import annotations
@@ -113,17 +115,20 @@ class Provenance:
     def _is_write_protected(self, writer: str, counter: int, backup_context: CausalContext) -> bool:
         here, there = self._here, self._there
         is_from_copy = self.source is Source.COPY
-        # A shard or a restore of selected names appends a suffix to the fixed-length replica ID.
+        # A writer is a replica ID of fixed length, with up to two suffixes. The first belongs to a
+        # sharded write. The second was added by a restore with `only`, so the backup lacks it.
         replica = writer[: len(self._store.replica)]
+        writer_in_backup = original_replica(writer)
 
-        # Row "Ran here". A backup can remove a write that it lacks, for example if it brings a
-        # deadline for the whole name (`Node.expire`) that has passed.
-        if replica not in here.imported and replica not in self._new_imports.replicas:
-            return is_from_copy or (original_replica(writer), counter) not in backup_context
+        # Row "Ran here". `here.ran` would miss the former members that wrote only to shards.
+        is_imported = replica in here.imported or replica in self._new_imports.replicas
+        if not is_imported:
+            # A backup can remove a write that it lacks, for example if it brings a deadline for the
+            # whole name (`Node.expire`) that has passed.
+            return is_from_copy or (writer_in_backup, counter) not in backup_context
 
-        # Row "Taken over". The replica is taken over again if `take_rights` restores another backup
-        # of its lost cluster. If B replaced A and this cluster replaced B, then B's backups also
-        # count as backups of A.
+        # Row "Taken over". If B replaced A and this cluster replaced B, then B's backups also count
+        # as backups of the lost cluster A.
         if replica in here.taken_over:
             is_inherited = replica in there.taken_over and self._has_replaced_backup_cluster
             return not (self._is_takeover and (replica in there.ran or is_inherited))
@@ -147,7 +152,8 @@ class Provenance:
             new.replicas = there.known - here.known
         # A takeover extends to the processes that appear only in the lost cluster's later backups.
         if self._is_takeover or self._has_replaced_backup_cluster:
-            new.taken_over = (there.known & (here.imported | new.replicas)) - here.taken_over
+            all_imported = here.imported | new.replicas
+            new.taken_over = (there.known & all_imported) - here.taken_over
         return new
 
     def record_imports(self) -> None:

@@ -11,6 +11,10 @@ A backup is a sequence of *chunks*. Each chunk has the backup's causal context, 
 one key range: the keys with their concurrent writes. An entry, as the application sees it, is one
 leaf, except that a counter has a leaf for each writer's part. Throughout this module, `live` refers
 to the store, `saved` to the backup, and `merged` to their join.
+
+A restore of `only` some names cannot adopt the backup's causal context, because the saved writes to
+all other names would then count as seen, and so as removed. `BackupJoin` therefore gives the
+selected writes new dots.
 """
 
 from __future__ import annotations
@@ -84,6 +88,7 @@ class StoreRestore:
         self._manifest: dict[str, int] = {}
         """Identifies the members that were running when the backup was taken."""
         self._saved_at: int | None = None
+        """The wall-clock time of the backup in nanoseconds, or None for an old backup."""
         self.imports = Imports()
         """The writers that the backup's cluster knew only from backups of other clusters."""
         self.sharded_names: list[str] = []
@@ -164,9 +169,9 @@ class StoreRestore:
     # The preview.
 
     def preview(self, members: Sequence[Claim], tally: Tally) -> Iterator[None]:
-        """Count the effects of the restore in `tally`, without changing anything.
+        """Count the effects of the restore in `tally`, and prepare the later steps.
 
-        `members` describes the known members of this cluster.
+        The store does not change. `members` describes the known members of this cluster.
 
         Raises:
             CrdtError: A rewrite would exceed a limit of the store.
@@ -236,8 +241,7 @@ class StoreRestore:
                 if self._options.only is None:
                     contexts[key] = chunk.key_contexts[key]
                 else:
-                    # A restore of selected names gives the saved writes new dots, which the saved
-                    # extra context does not have.
+                    # The saved extra context does not have the new dots of the selected writes.
                     contexts[key] = KeyContext(beyond=dots(live + merged))
         return contexts
 
