@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from coterie.crdt import CrdtError
-from coterie.gossip import Peer
+from coterie.crdt import CrdtError, LWWMap
+from coterie.crdt.store.formats import INTERNAL
+from coterie.gossip import Peer, Timing
 from tests.gossip.virtual_network import SECOND, VirtualNetwork, address_of
 
 
@@ -142,3 +145,43 @@ def test_write_during_a_leave_is_either_replicated_or_rejected() -> None:
         net.run(0.001)
     net.run(1)
     assert survivor.counter("visits").value == written
+
+
+def test_confirmation_ends_when_its_member_restarts() -> None:
+    net = VirtualNetwork()
+    leaver, _ = net.cluster(2)
+    leaver.set("s").add("x")
+    net.run(5)
+    handoff, goal = leaver.components.handoff, leaver.store.context.copy()
+    handoff.poll(goal, net.now)
+    net.perform_effects(leaver)
+    net.run(1)
+    assert not handoff.is_still_needed(goal, net.now)
+
+    net.kill("n1")
+    restarted = net.peer("n1", join=[address_of("n0")])
+    epoch = restarted.components.shared.membership.me.epoch
+    while leaver.components.shared.membership.get("n1").epoch != epoch:
+        net.step()
+    assert not restarted.set("s")
+    assert handoff.is_still_needed(goal, net.now)
+
+
+@pytest.mark.parametrize("name", ["map", INTERNAL + "map"], ids=["application", "internal"])
+@pytest.mark.parametrize("delay", [0, 5])
+def test_leave_waits_for_a_partitioned_member_after_the_log_has_overflowed(name, delay) -> None:
+    net = VirtualNetwork(timing=replace(Timing.lan(), horizon_events=50))
+    leaver, other = net.cluster(2)
+    net.run(5)
+    net.cut(["n0"], ["n1"])
+    leaver.set("s").add("x")
+    busy = leaver.store.open(name, LWWMap)
+    for count in range(500):
+        busy["key"] = count
+    net.until(lambda: net.views()["n0"]["n1"] == "failed", 30)
+    net.run(delay)
+    net.leave(leaver)
+    net.run(5)
+    net.heal()
+    net.until(lambda: leaver.phase == "left", 25)
+    assert other.set("s").value == {"x"}
