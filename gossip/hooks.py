@@ -65,7 +65,10 @@ class PeerHooks(Protocol):
         """Handle the start of a suspicion."""
 
     def on_name_contested(self, known: Claim, claim: Claim, now: int) -> None:
-        """Handle a `claim` that uses the name of the `known` member with a different key."""
+        """Handle a `claim` that may replace the `known` member, if a probe confirms it.
+
+        Either the claim has another key, or it is `known` itself, and its member was reaped.
+        """
 
     def on_reaped_member_outranked(self, claim: Claim, last: Claim) -> None:
         """Handle a `claim` of a reaped member that is older than the member's `last` claim."""

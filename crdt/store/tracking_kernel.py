@@ -144,7 +144,11 @@ class TrackingKernel(Kernel):
         return tuple([write for write in self.writes_of(key) if write[PAYLOAD] is not REMOVED])
 
     def leaf(self, key: bytes, spans: tuple[Span, ...]) -> tuple[Entry, KeyContext]:
-        """Return the current state of `key`, to be sent as the effect of the dots `spans`."""
+        """Return the current state of `key`, to be sent as the effect of the dots `spans`.
+
+        The state consists of the key's writes and a `KeyContext`. Its field `covered` has those of
+        the dots whose writes are gone, and its field `beyond` has the key's extra context.
+        """
         entry = self.writes_of(key)
         if len(entry) == 1:
             _, replica, counter, _ = entry[0]
@@ -174,6 +178,8 @@ class TrackingKernel(Kernel):
     def _stored_keys(self, prefix: bytes) -> list[bytes]:
         """Return all keys under `prefix`, including tombstones, without a scan of other values."""
         high = after_prefix(prefix)
+        # The index has the keys that readers see, and those whose TTL has only just ended. Every
+        # other key is in `hashes.invisible` once it has been hashed, and in `changed` until then.
         keys = [*self.key_index.range_with_overdue(prefix, high)]
         keys += self.hashes.invisible.irange(prefix, high, (True, False))
         keys += [key for key in self.hashes.changed if key.startswith(prefix)]
@@ -305,6 +311,8 @@ class TrackingKernel(Kernel):
             The key's new writes, the dot's counter, the previous context and the replaced writes.
             From these, the caller can build the write's *delta*: a small CRDT with only this write.
         """
+        # `base` is that previous context. It is a snapshot from the latest merge, to which the
+        # delta adds the local dots up to its own. If it is None, the fast path is disabled.
         base, replica = self._base_context or self._renew_base_context(), self.replica
         log = self.log.get(replica)
         # The fast path handles only an accepted write to a key that has no state besides its leaf.
@@ -513,7 +521,7 @@ class TrackingKernel(Kernel):
         """
         self._check_writable()
         self.complete_pending_change()
-        # Each key gets one consecutive dot: first the resets, and then the removed keys.
+        # Start an empty change with one dot for each key: first the resets, then the removed keys.
         change, _ = self._reserve_dots(len(removal.kept), self._base_context)
         for counter, (key, payload, stamp) in enumerate(removal.resets, change.first_counter):
             change.leaves[key] = ((stamp, self.replica, counter, payload),)
@@ -523,10 +531,13 @@ class TrackingKernel(Kernel):
         for key, kept in removal.kept.items():
             if kept:
                 change.leaves[key] = tuple(sorted(kept + change.leaves.get(key, ()), reverse=True))
+        # Bypass this class's `_commit`, which would record the dots again.
         super()._commit(change)
 
     # Merging. The kernel runs a merge on a *draft*: a shallow copy of itself that records a
-    # `Change` in `_plan` instead of modifying the tables.
+    # `Change` in `_plan` instead of modifying the tables. `_join_leaves` first tries
+    # `_join_in_bulk`, and then calls `_join_leaf` for each remaining key. The results enter the
+    # plan through `_set_writes` and `_record_dots`.
 
     def _draft(self) -> Self:
         self.abort_open_batch()
