@@ -45,7 +45,7 @@ class AddressWarnings:
             return
         logged.add(destination)
         members = (member for member in self._peer.members() if member.address == destination)
-        if names := " at ".join(member.name for member in members):
+        if names := ", ".join(member.name for member in members):
             text = "%s at %s cannot be reached from here %s"
             event = log_event("address.unreachable", "member", "address", "reason")
             log.warning(text, names, destination, reason, extra=event)
