@@ -476,11 +476,6 @@ class Store(TrackingKernel):
         """
         return self.update_log.stable_dots()
 
-    @property
-    def has_garbage(self) -> bool:
-        """Whether `truncate_log` may find log entries or tombstones to drop."""
-        return bool(self.log or self.queues.unlogged_keys or self.update_log.evicted.garbage)
-
     def truncate_log(self, stable: CausalContext) -> bool:
         """Drop a slice of the `stable` dots from the log, and return whether more remain."""
         if self.open_batch is not None:

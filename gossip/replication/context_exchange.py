@@ -105,10 +105,17 @@ class ContextExchange:
         if data_hash.uncommitted:
             # The local hash cannot tell the member which of them are on disk here.
             self.report(member, is_equal=True)
-        if not self._has_recorded_local_context(member.name):
+        # An earlier probe may have shown the same. `_record_equal_context` then recorded
+        # `context_copy`, which stays the same object until the store changes. An idle member
+        # therefore compares only two references per probe.
+        recorded = None
+        if (known := self._progress.by_name.get(member.name)) is not None:
+            recorded = known.committed if known.has_disk else known.reported
+        if recorded is None or recorded is not data_hash.context_copy:
             self._record_equal_context(member.name, epoch, remote, now)
-        elif store.has_garbage:
-            # Nothing is new, but the previous truncation may have waited for an absent member.
+        elif store.log or store.queues.unlogged_keys or store.update_log.evicted.garbage:
+            # Nothing is new, but the store still has log entries or tombstones to drop. The
+            # previous truncation may have been waiting for an absent member.
             self._stability.schedule_truncation(now)
 
         # Compare the checksums. Equal checksums matter only if they end an earlier difference.
@@ -120,17 +127,6 @@ class ContextExchange:
         self.report(member)
         if now >= self._busy_until:
             self._pull_client.schedule(member.name, None, now)
-
-    def _has_recorded_local_context(self, name: str) -> bool:
-        """Return whether an earlier probe has shown that member `name` has the local context.
-
-        `_record_equal_context` records a copy of the context, and `DataHash` reuses that copy until
-        the store changes. An idle member therefore compares only two references per probe.
-        """
-        known, local = self._progress.by_name.get(name), self._data_hash.context_copy
-        if known is None or local is None:
-            return False
-        return local is (known.committed if known.has_disk else known.reported)
 
     def _record_equal_context(self, name: str, epoch: int, remote: bytes, now: int) -> None:
         context = self._data_hash.hashed_context()
