@@ -6,6 +6,11 @@ select, and does the same for the shards. `coterie.gossip.restore` makes the dec
 
 A backup also contains removals. If it comes from another cluster, these could delete entries that
 this cluster wrote. Such entries are *protected*: the restore is refused without `allow_removals`.
+A backup's *provenance* tells whether it comes from this cluster.
+
+The *store* holds the values that every member replicates. `StoreRestore` restores these values, and
+`ShardRestore` restores the sharded maps. The steps of `StoreRestore` are generators that yield
+after each slice of work.
 """
 
 from __future__ import annotations
@@ -97,7 +102,8 @@ async def restore_backup(
         await shards.scan()
     except CrdtError as error:
         raise damaged(str(error)) from None
-    # The dots of skipped values stay out of the causal context, where they leave gaps.
+    # The dots of skipped values stay out of the causal context, so that other members can still
+    # deliver the values. `take_rights` declares the backup's cluster gone, and so leaves no gaps.
     if sum(1 for _ in values.gaps.beyond(peer.store.context)) > MAX_CONTEXT_GAPS:
         raise BackupError(
             "cannot restore this untrusted backup",
@@ -107,6 +113,7 @@ async def restore_backup(
         )
 
     await calls.wait_for_catch_up()
+    # This raises if the node is an observer, such as a script, that has reached no full member.
     require_service(peer, "restore a backup")
     has_caught_up = peer.has_caught_up
     tally, skipped = Tally(), values.skipped + shards.skipped
@@ -165,9 +172,10 @@ def _refusal(values: StoreRestore, tally: Tally, has_caught_up: bool) -> BackupE
             " newer backups as those of another cluster",
             remedy=f"select other names with --only (only=[...]), or {ALLOW_REMOVALS_HINT}",
         )
-    # The preview counts only local entries, so it misses removals if this member lacks data. That
-    # may be so if the backup has seen more of this cluster's writes, or if it has data imported
-    # from some cluster while this member is still starting.
+    # The preview counts only local entries, so it misses removals if this member lacks data. There
+    # are two signs of that risk. Either the backup has seen writes of this cluster that this member
+    # lacks. Or this member is still starting, and the backup's cluster had itself restored the data
+    # of some other cluster (`imports`), which may be this cluster.
     is_behind = values.provenance.is_member_behind or (
         values.imports.replicas and not has_caught_up
     )

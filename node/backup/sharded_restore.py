@@ -6,6 +6,10 @@ to the shard's replicas until enough of them have saved it, and the writes follo
 
 The *holders* of a shard are the members that are assigned to store it. A replica is *complete* once
 it has received the shard's existing data, and only then does it serve reads.
+
+A key in a shard starts with a *prefix*, the hash of its map's name. The names themselves are
+*registered* in the replicated store (`shard_names`). Release 0.3.0 registered no names, so a backup
+can contain unnamed maps.
 """
 
 from __future__ import annotations
@@ -57,13 +61,18 @@ Confirmed = dict[int, dict[str, bool]]
 """For each shard, the members that have saved its snapshot, and whether each one is complete."""
 
 ReplicaStates = dict[str, dict[int, ReplicaState]]
-"""How each replica relates to its snapshot, by member and shard."""
+"""How each replica relates to its snapshot, by member and shard. A state's `seen` is None if the
+replica has the whole snapshot, and is otherwise the replica's causal context.
+"""
 
 
 class ShardRestore:
     """Restores the shards of a backup. Call `scan`, `preview`, `prepare` and `apply`, in order.
 
     Args:
+        calls: Gives access to the peer. `calls.gather` runs requests concurrently, and passes each
+            of them a result callback and the current time. `calls.active_peer` raises `NodeClosed`
+            once the node has left.
         names: The names of the sharded maps in the backup.
         is_trusted: Whether to restore the values that would be unpickled.
     """
@@ -80,6 +89,7 @@ class ShardRestore:
         self._calls = calls
         self._file = file
         self._writer_table = read_writer_table(file)
+        """The dots that the snapshots omit from their causal contexts, to save space."""
         self._options = options
         known_names = {*names, *calls.active_peer().shard_names.by_prefix.values()}
         self._names = {map_prefix(name): name for name in options.only or known_names}
@@ -92,6 +102,7 @@ class ShardRestore:
         self.skipped = 0
         """The number of entries that are skipped because they might be unpickled."""
         self.undeleted = 0
+        """The number of deleted entries that `apply` has written again."""
 
     async def scan(self) -> None:
         """Decode all snapshots. Raises `CrdtError` if one of them is malformed."""
@@ -126,6 +137,9 @@ class ShardRestore:
 
     async def preview(self, provenance: Provenance, tally: Tally) -> None:
         """Count the effects of the restore in `tally`, without changing anything.
+
+        `provenance` tells which removals need permission because the backup is from another
+        cluster. A shard for which the backup has nothing to merge is left out of the later steps.
 
         Raises:
             CopiesUnreachable: A shard has no reachable complete replica.
@@ -169,6 +183,7 @@ class ShardRestore:
             if trio.current_time() > deadline:
                 raise self._unreachable_error()
             await trio.sleep(RETRY_INTERVAL_SECONDS)
+            # This raises `NodeClosed` if the node has left in the meantime.
             self._calls.active_peer()
 
     async def prepare(self) -> None:
@@ -180,6 +195,8 @@ class ShardRestore:
         """
         if not self._positions:
             return
+        # Start to take part in sharding, and wait until the other members have announced that they
+        # take part too.
         self._calls.run(self._calls.active_peer().rebalancer.participate)
         await self._wait_until(lambda: self._calls.placement().knows_participants)
         unreachable_mask = self._calls.placement().unreachable()
@@ -248,12 +265,15 @@ class ShardRestore:
                 await trio.sleep(RETRY_INTERVAL_SECONDS)
 
     async def _replicate(self, snapshots: Snapshots) -> None:
+        """Send `snapshots` to their replicas in rounds, until `_is_replicated` holds for each."""
         confirmed: Confirmed = {shard_id: {} for shard_id in snapshots}
         deadline = trio.current_time() + MAX_STALL_SECONDS
         while unfinished := [n for n in snapshots if not self._is_replicated(n, confirmed[n])]:
             by_name: dict[str, Snapshots] = {}
             for shard_id in unfinished:
                 for name in self._recipients(shard_id):
+                    # A member that has confirmed with an incomplete replica is asked again, because
+                    # its replica may have become complete.
                     if not confirmed[shard_id].get(name):
                         by_name.setdefault(name, {})[shard_id] = snapshots[shard_id]
             if await self._deliver(by_name, confirmed):
@@ -286,7 +306,12 @@ class ShardRestore:
         )
 
     async def _deliver(self, by_name: dict[str, Snapshots], confirmed: Confirmed) -> bool:
-        """Send each member the next part of its snapshots. Return whether that made progress."""
+        """Send each member the next part of its snapshots. Return whether that made progress.
+
+        A round compares the replicas with the snapshots, and pushes to the members that lack a
+        part. The response to a push does not show its effect, so these members are compared again.
+        Finally, the members that have a whole snapshot save it to disk.
+        """
         requests = self._calls.active_peer().shard_snapshots
         before = await self._compare(by_name)
         # A replica reports what it has seen only if it lacks a part of the snapshot.
@@ -339,7 +364,9 @@ class ShardRestore:
     def _register_names(self, snapshot: Shard, seen: CausalContext) -> None:
         """Register the maps in which `snapshot` has writes outside `seen`.
 
-        Merging the store is not enough, because a name that has been erased stays erased.
+        `seen` is the causal context of a complete replica, so these writes are new to the cluster,
+        and their maps need a name. Merging the backup's replicated store is not enough, because a
+        name that has been erased stays erased.
         """
         registered = self._calls.active_peer().shard_names.by_prefix
         if self._names.keys() <= registered.keys():
@@ -376,6 +403,7 @@ class ShardRestore:
                 raise StoreFull(str(outcome))
             if isinstance(outcome, Exception):
                 raise self._unreachable_error()
+            # `ADD` undeletes an entry. Its outcome is false if the key has been created meanwhile.
             if write.operation is Operation.ADD and outcome:
                 self.undeleted += 1
                 self._register_name_of(write.key)

@@ -199,11 +199,17 @@ class ReplicatedCache:
         return not _has_passed(ttl) and self._arbiter_of(key) is not None
 
     def _arbiter_of(self, key: str | bytes) -> Claim | None:
+        """Return the member record of the arbiter of `key`, or None if this member decides."""
         arbiter: Claim | None = self._runtime.active_peer().cache_arbiter.arbiter_of(key)
         return arbiter
 
     async def add_in_cluster(self, key: str, value: bytes | int, ttl: float | None) -> bool:
-        """Add `key` so that only one caller in the cluster wins. Call this in the node's thread."""
+        """Add `key` so that only one caller in the cluster wins. Call this in the node's thread.
+
+        The arbiter writes the value if it misses the key too. In either case, it responds with the
+        dots of its writes of the key, and this member waits until replication has delivered them.
+        The request is repeated if the arbiter changes, or if the arbiter's value is obsolete.
+        """
         if not self.needs_arbiter(key, ttl):
             return self.add(key, value, ttl)
         if self._has(key):
@@ -212,6 +218,7 @@ class ReplicatedCache:
         decision: Decision | None = None
         with trio.move_on_after(ARBITER_TIMEOUT_SECONDS):
             while (arbiter := self._arbiter_of(key)) is not None:
+                # If a value has arrived, this call has won only if an earlier attempt wrote it.
                 if self._has(key):
                     return self._is_applied(request)
                 request = request._replace(stamp=self._entries.next_add_stamp(key))

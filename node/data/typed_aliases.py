@@ -11,6 +11,11 @@ would not work either, because another writer may store `{"key": 1, "k": 2}` for
 The traversal follows pydantic's core schema, a tree of dictionaries. A *record* is a model, a
 dataclass or a `TypedDict`. A *path* is a list of keys at which pydantic looks for a field's value:
 first the field's aliases, and then its name.
+
+A record is *stored by alias* if each field is under its `dumped_alias`, which is the field's
+serialization alias, or its name if it has no such alias. This has two possible causes. A writer can
+dump with `by_alias=True`, which also affects all nested records. Or the record's class can set
+`serialize_by_alias` (here `record.dumps_by_alias`), which affects only that record.
 """
 
 from __future__ import annotations
@@ -59,7 +64,10 @@ class AliasResolver:
         self._validators: dict[int, SchemaValidator] = {}
 
     def resolve(self, data: Any) -> tuple[Any, bool | None]:
-        """Return the data to validate, and the validator's argument `by_alias`."""
+        """Return the data to validate, and the validator's argument `by_alias`.
+
+        That argument is False to disable aliases, or None to keep the type's own settings.
+        """
         findings = Findings()
         renamed = self._rename(self._schema, data, findings, by_alias=False)
         return (renamed, False) if findings.has_conflict else (data, None)
@@ -67,8 +75,8 @@ class AliasResolver:
     def _rename(self, schema: Schema, data: Any, findings: Findings, by_alias: bool) -> Any:
         """Return a copy of `data` with fields by name.
 
-        `by_alias` is whether the enclosing record was stored by alias. A record whose own keys are
-        ambiguous is assumed to be stored likewise.
+        `by_alias` is whether the enclosing record suggests that the writer used `by_alias=True`. It
+        matters only for a record whose own keys do not show how it was stored.
         """
         if not isinstance(data, dict | list):
             return data
@@ -121,9 +129,21 @@ class AliasResolver:
     def _rename_record(
         self, record: Record, data: dict[str, Any], findings: Findings, by_alias: bool
     ) -> dict[str, Any]:
-        """Choose a path for each field of `record`, and put the value there under its name."""
+        """Choose a path for each field of `record`, and put the value there under its name.
+
+        A field normally takes the first path that has a value, as in pydantic. The field is
+        *ambiguous* if that value may belong to another field, and the key that the writer would
+        have used has a value too. For the model in the module docstring:
+
+        * In `{"id": 1, "key": 2}`, the field `id` has values at "key" and "id". The value at "key"
+          may belong to the field `key`, so `id` is ambiguous. `_choose` picks "id", whereas
+          pydantic would read "key", so there is a conflict.
+        * In `{"key": 1, "k": 2}`, the field `key` has values at "k" and "key". No field is named
+          "k", so `key` is not ambiguous and takes "k". The field `id` has a value only at "key".
+        """
+        # From here on, `by_alias` is whether this record was stored by alias.
         by_alias = _is_stored_by_alias(record, data, default=by_alias or record.dumps_by_alias)
-        # A record's own setting applies only to that record, unlike a writer's `by_alias=True`.
+        # Nested records inherit that assumption, unless this record's own setting explains it.
         inner_by_alias = by_alias and not record.dumps_by_alias
         # For each field, collect the paths at which `data` has a value.
         present = {
@@ -154,7 +174,7 @@ class AliasResolver:
         return {key: item for key, item in data.items() if key not in used} | values
 
     def _choose(self, schema: Schema, data: Any, own_path: Path, paths: list[Path]) -> Path:
-        """Return `own_path` if it has a fitting value, and otherwise the first alias."""
+        """Return `own_path` if its value fits `schema`, and otherwise the first other path."""
         alias = next(path for path in paths if path != own_path)
         own, other = _look_up(data, own_path), _look_up(data, alias)
         if type(own) is type(other) and own == other:
@@ -196,6 +216,9 @@ def _build_validator(schema: Schema) -> SchemaValidator:
 def _is_stored_by_alias(record: Record, data: dict[str, Any], default: bool) -> bool:
     """Return whether `data` is a dump by alias, or `default` if its keys do not tell."""
     aliases = {field.dumped_alias for field in record.fields.values()}
+    # A key is evidence only if it cannot be both an alias and a name. `record.names` also has the
+    # computed fields, which `record.fields` omits. Their names can appear in either kind of dump,
+    # so they count as evidence for neither.
     has_alias = not (aliases - record.names).isdisjoint(data)
     has_name = not (record.fields.keys() - aliases).isdisjoint(data)
     return default if has_alias == has_name else has_alias
@@ -204,7 +227,9 @@ def _is_stored_by_alias(record: Record, data: dict[str, Any], default: bool) -> 
 def _find_aliased_fields(record: Record, present: dict[str, list[Path]]) -> set[str]:
     """Return the fields whose preferred key cannot hold the value of another field.
 
-    That key is either no field's name, or the name of a field that is itself stored elsewhere.
+    The preferred key starts the field's first path in `present`. It must be either no field's name,
+    or the name of a field that is itself stored under an alias. In `{"key": 1, "k": 2}`, the first
+    round finds the field `key` at "k", and the second round finds the field `id` at "key".
     """
     aliased: set[str] = set()
     # Each field that is found frees its name for another field's alias, so repeat until stable.
@@ -225,6 +250,9 @@ def _item_schemas(schema: Schema, count: int) -> list[Schema]:
     else:
         items = schema.get("items_schema")
     items = items or {"type": "any"}
+    # A list or set has one schema for all items, and a tuple has a schema for each position. The
+    # last schema is repeated for further items, as in `tuple[int, ...]`. The caller ignores any
+    # surplus schemas.
     return [items] * count if isinstance(items, dict) else [*items, *items[-1:] * count]
 
 

@@ -79,9 +79,11 @@ class Codec:
         return None
 
     def _validate_dump(self, value: Any) -> Any:
+        """Convert `value` to the declared classes by dumping it and reading the dump."""
         return self.decode(self._dump(value, mode="json", warnings=False, round_trip=True))
 
     def _validate_fields(self, value: Any) -> Any:
+        """Convert `value` to the declared classes by validating its attributes, without a dump."""
         fields = to_input(value, self._facts)
         return self._validator.validate_python(
             fields, strict=False, from_attributes=True, by_name=True, by_alias=False
@@ -111,16 +113,20 @@ class Codec:
     def _losses(self, differences: Differences, *, is_substituted: bool = False) -> list[str]:
         """Return the paths of the changed values.
 
+        An object of an undeclared class must be substituted even if it loses nothing. Its own dump
+        could lack a field of the declared class, whose default factory would then run on every
+        read. This method therefore raises, and `encode` tries again with a substitution.
+
         Raises:
             ValueError: An object of an undeclared class loses a field, or has yet to be
-                substituted. Its own dump could lack a field of the declared class, whose default
-                factory would then run on every read.
+                substituted.
         """
         paths: dict[str, None] = {}
         for path, written, read in differences:
             if not self._comparison.has_wrong_class(written, read):
                 paths[path] = None
                 continue
+            # `lost` is a path such as ".email", or "" for the whole object. None means no loss.
             lost = next(self._comparison.find_lost_fields(written, read), None)
             # A value with iterators cannot be dumped again after a substitution.
             needs_substitution = not (is_substituted or self._facts.has_iterators)

@@ -5,7 +5,8 @@ compare by identity, by only some of its fields, or by private attributes.
 
 Throughout, `written` is the application's value, and `read` is the result of storing and loading
 it, which always has the declared types. A *record* is an object with named fields, such as a model
-or a dataclass, and a *leaf* is a value that is compared as a whole.
+or a dataclass, and a *leaf* is a value that is compared as a whole. The names `ours` and `a` refer
+to parts of `written`, and `theirs` and `b` to the corresponding parts of `read`.
 """
 
 from __future__ import annotations
@@ -121,7 +122,9 @@ class Comparison:
     def find_lost_fields(self, written: Any, read: Any) -> Iterator[str]:
         """Yield the paths at which `read` lacks the data of `written`, which has another class.
 
-        The path is empty if the two are not comparable.
+        For example, a `UserRow` was written where the type declares `User`. The two classes are
+        compared field by field, and a field `email` that only `UserRow` has yields ".email". The
+        path is empty if the two values are different enum members, or are not comparable.
         """
         if isinstance(written, Enum) or isinstance(read, Enum):
             are_enums = isinstance(written, Enum) and isinstance(read, Enum)
@@ -133,6 +136,8 @@ class Comparison:
         has_fields = ours or isinstance(written, BaseModel) or dataclasses.is_dataclass(written)
         if not has_fields:
             yield ""
+        # A field with `exclude=True` is not meant to be stored. If only the written class excludes
+        # a field, the field is ignored only if `read` lacks it.
         ignored = self._facts.excluded.get(type(read), set())
         if isinstance(written, BaseModel):
             excluded = {name for name, field in type(written).model_fields.items() if field.exclude}
@@ -161,7 +166,8 @@ class Comparison:
             return self._compare_sequences
         return self._compare_sets if issubclass(cls, set | frozenset) else _compare_leaves
 
-    # The loops below run for every write, so they handle equal leaves without a call.
+    # The loops below run for every write, so they handle equal leaves without a call. The chained
+    # test `type(a) is type(b) in LEAVES` means that both values have the same type from `LEAVES`.
 
     def _compare_models(self, names: list[str], written: Any, read: Any) -> Differences:
         found: list[Difference] = []

@@ -10,8 +10,9 @@ tracks the leaves, so that an event does not have to copy them under the node's 
 
 A name can have a deadline (`Node.expire`). When the deadline passes, the store first *hides* the
 name's keys, and removes them only later. If another member extended the deadline in time, the keys
-reappear when that news arrives, although nobody has written to them. A position therefore records
-whether names were hidden, so that a resumed watch can look for such keys.
+reappear when that news arrives, although nobody has written to them. A *position*, the token from
+which a watch resumes, therefore records whether names were hidden, so that the resumed watch can
+look for such keys.
 """
 
 from __future__ import annotations
@@ -128,9 +129,11 @@ class Watchers:
         store = self._store
         if store is None:
             return
+        # `store.entries` has only the keys that are not hidden. The first test is a fast path.
         is_hidden = store.hidden.names and key not in store.entries and key in store.hidden
         if key in self._expired_keys:
-            # An expired key is hidden first and removed later, which is one change to a reader.
+            # The watchers were told of a removal when this key was hidden. They need not hear of
+            # the actual removal, so they are notified only if the key is visible again.
             if not is_hidden:
                 self._expired_keys.discard(key)
             if not store.is_visible(key):
