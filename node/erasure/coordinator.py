@@ -12,6 +12,10 @@ data directory returns with unsent writes, or if tombstones were kept that are n
 A *process* is one run of a member. A member that has failed or left is *absent*, but its data
 directory may *return* if a new process opens it. A *leaf* is one stored item, such as a map entry.
 Sharded entries are erased separately, and a member is *cleared* once it reports that it has none.
+
+A `Confirmation` states that a process has wiped the values. It also tells whether the process still
+has tombstones, which absent members it keeps them for (`awaited`), and which unused data
+directories on its host it has wiped as well (`directories`).
 """
 
 from __future__ import annotations
@@ -81,7 +85,8 @@ class _Rounds:
             if sharded.is_needed():
                 await self._remove_sharded_entries()
             self._confirmations |= await _request_confirmations(node, self._target, self._deadline)
-            # A data directory that has returned meanwhile may have brought more writes.
+            # A data directory that has returned meanwhile may have brought more writes. Remove only
+            # the writes of stopped processes, so that a busy writer cannot prolong the erasure.
             if recovered := recovered_keys(node.active_peer(), self._target):
                 await _remove_keys(node, recovered)
                 self._confirmations.clear()
@@ -95,6 +100,7 @@ class _Rounds:
             has_membership_changed = self._roster.processes() != processes
             # The confirmations may have revealed that another member has just begun to use shards.
             has_new_work = bool(recovered) or has_membership_changed or sharded.is_needed()
+            # Another round would not reach a missing member, unless something has changed.
             is_stuck = bool(missing) and not has_new_work
             if not waiting or is_stuck or trio.current_time() + delay >= self._deadline:
                 return Erasure(complete=not waiting, waiting=tuple(sorted(waiting)))
@@ -114,8 +120,8 @@ class _Rounds:
         running = self._roster.processes().values()
         for process, confirmation in self._confirmations.items():
             if self._sharded.has_kept_names:
-                # The last round could not unregister the maps, so their names are still on disk.
-                # Every directory must be wiped again.
+                # The last round could not remove the names of the sharded maps, so the names are
+                # still on disk. Forget the wiped `directories`, which must all be wiped again.
                 self._confirmations[process] = Confirmation(has_tombstones=True)
             elif process in running:
                 # The process may find more entries, so its confirmation is not final.
@@ -129,7 +135,11 @@ class _Rounds:
         return {name for name, process in running.items() if process not in self._caught_up}
 
     def _members_blocking_collection(self) -> set[str]:
-        """Return the absent members for which tombstones remain, or else those that have any."""
+        """Return the members that keep the tombstones from being collected.
+
+        These are the absent members for which tombstones are kept. If there are none, they are the
+        running members that still have tombstones. Every running process must have confirmed.
+        """
         processes = self._roster.processes()
         running = {name: self._confirmations[process] for name, process in processes.items()}
         awaited = {name for confirmation in running.values() for name in confirmation.awaited}
@@ -140,9 +150,11 @@ class _Rounds:
 
 
 async def _catch_up(node: NodeContext, caught_up: set[Process]) -> None:
-    """Wait for the writes that the running processes have now, and add them to `caught_up`."""
+    """Wait for the writes that the running processes have now. Add each process to `caught_up`."""
     peer = node.active_peer()
-    # A causal context that contains this new update cannot be older than this call.
+    # The barrier is a new no-op update, so a causal context that contains it cannot be older than
+    # this call. `has_report_after` is true once a member has reported such a context, and this
+    # member has received every update in that context.
     replica, counter = node.apply(write_barrier, peer.store)
     barrier = CausalContext([(replica, counter, counter)])
     request_at = trio.current_time()
@@ -164,7 +176,9 @@ async def _remove_from_store(node: NodeContext, target: ErasureTarget) -> bool:
     """Remove the local leaves of `target`, and return whether there were any."""
     peer = node.active_peer()
     had_leaves = any(map(peer.store.live_writes, store_keys(peer, target)))
-    # A tombstone contains the key, which the erasure of a sharded entry must not spread.
+    # `delete_map_key` writes a tombstone, which also defeats an older put that has not arrived yet.
+    # The tombstone contains the key, which the erasure of a sharded entry must not spread to all
+    # members. It is therefore omitted if the name belongs only to a sharded map.
     is_only_sharded = is_sharded(peer, target.name) and target.name not in peer.names(target.name)
     if not target.is_prefix and not is_only_sharded:
         node.apply(delete_map_key, peer.store, target.name, target.key)
@@ -183,6 +197,7 @@ async def _request_confirmations(
 ) -> Confirmations:
     """Make all members wipe their logs and files, and return their confirmations."""
     peer = node.active_peer()
+    # Each member waits for this no-op update and the removals before it, and only then wipes.
     replica, counter = node.apply(write_barrier, peer.store)
     request = ErasureRequest(replica, counter, *target)
     confirmations: Confirmations = {}
@@ -209,6 +224,7 @@ def _missing_members(
     peer = node.active_peer()
     roster = peer.roster
     running, directories = roster.processes(), roster.absent_directories()
+    # The IDs of the data directories that no longer have the data.
     wiped: set[str] = set()
     for process, confirmation in confirmations.items():
         wiped.update(confirmation.directories)
@@ -216,15 +232,18 @@ def _missing_members(
             # The member may have stopped since it confirmed.
             wiped.add(process.directory_id)
     uncleared = {*sharded.waiting()}
-    # Start with the absent members that may have the data. Running members are added below.
+    # Start with the absent members that may have the data: failed members, members for which
+    # tombstones are kept, and members that may have sharded entries. Running members follow below.
     names = {*roster.with_data_in_memory(), *peer.stability.awaited(node.now()), *uncleared}
     names -= running.keys()
     # For an absent member with a directory, only the state of that directory matters.
     names -= {directory.name for directory in directories}
     names.update(directory.name for directory in directories if directory.id not in wiped)
     names.update(name for name, process in running.items() if process not in confirmations)
-    # These members store maps whose names are unknown, or stopped before they were cleared.
+    # The `unnamed` members store sharded maps whose names are unknown, so a prefix cannot select
+    # these maps. A member that stopped uncleared may have handed its entries to a cleared member.
     names.update(sharded.unnamed, sharded.stopped_uncleared())
     # A running member cannot confirm its shards while its requests to a missing member are in
-    # flight. That is the missing member's fault, so name the running one only if none is missing.
+    # flight. That is the missing member's fault, so name the running member only if no other
+    # member is missing.
     return names or uncleared.intersection(running)

@@ -59,8 +59,11 @@ class LocalErasure:
     async def run(self, requester: str, removed: CausalContext) -> Confirmation | None:
         """Wipe the data that the member `requester` has removed with the updates `removed`.
 
-        Return None if a database cannot be wiped.
+        The confirmation tells whether this host may still have the erased keys, for which absent
+        members it keeps them, and which orphans were wiped. Return None if a database cannot be
+        wiped.
         """
+        # Stop waiting for failed observers, which would keep the erased keys in the delta log.
         self._apply(self._peer.stability.on_erasure, clock())
         await self._receive_removals(requester, removed)
         has_tombstones = not await self._collect_tombstones(removed)
@@ -81,6 +84,7 @@ class LocalErasure:
         with trio.move_on_after(_half_of_remaining_time()):
             # Wait for the removals, and then for the rest of the log, which may name the same keys.
             if await self._until_stable(removed) and await self._until_stable(_logged_dots(store)):
+                # Remove what a plain removal leaves behind: expired entries and counter tombstones.
                 self._apply(remove_invisible_leaves, store, name, key, prefix=is_prefix)
                 # That removal has put the keys in the log again.
                 return await self._until_stable(_logged_dots(store))
@@ -90,6 +94,7 @@ class LocalErasure:
         """Clear the caches and indexes that may still refer to the erased data."""
         store, (name, key, is_prefix) = self._peer.store, self._target
         if has_tombstones:
+            # The tombstones must stay, but values that have expired or lost to a delete can go.
             self._apply(remove_hidden_values, store, name, key, prefix=is_prefix)
         store.update_log.clear_history()
         store.short_contexts.clear_collected()
@@ -148,7 +153,9 @@ class LocalErasure:
                         continue
                     orphan = await wipe_orphan(path, shared_dir.secrets, self._target, peer.store)
                     wiped.append(orphan.directory_id)
-                    # The tombstones can go only when the directory has no unreplicated writes.
+                    # The cluster keeps tombstones for the orphan until its absence is released.
+                    # If the orphan has writes that this member lacks, a scan must first recover
+                    # these writes.
                     if peer.store.context.covers(orphan.context):
                         self._apply(peer.absences.release, orphan.directory_id)
                         self._apply(peer.flush, clock())
@@ -175,7 +182,11 @@ def _logged_dots(store: Store) -> CausalContext:
 
 
 async def _wipe_files(disk: Disk) -> bool:
-    """Wipe removed records from the database files, and return whether that succeeded."""
+    """Wipe removed records from the database files, and return whether that succeeded.
+
+    `rewrite` vacuums the database, and returns an error message or "". `scrub` truncates the
+    write-ahead log, which fails while another program is reading the database.
+    """
     await disk.flush()
     retry_until = trio.current_time() + min(MAX_SPACE_WAIT_SECONDS, _half_of_remaining_time())
     while (failure := await disk.rewrite()).startswith(NO_SPACE_REASON):

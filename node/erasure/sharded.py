@@ -10,6 +10,11 @@ A member that is not cleared is left an *order*: a replicated record that makes 
 when it returns. Shards store only a hash of each map's name, so a prefix selects only the maps
 whose names are registered. Any other map is *unnamed*, and keeps such an erasure incomplete.
 
+A *run* consists of the passes and the orders. It must be repeated if a member starts, and also if
+an uncleared member stops: C may miss the last pass, and then leave and hand its entries to the
+cleared member A. `Clearance` records the results of the runs. The caller repeats `run` while
+`is_needed` is true, and learns from `waiting` which members keep the erasure incomplete.
+
 A *selector* matches the stored keys to erase. A *process* is a member from its start to its stop.
 """
 
@@ -102,6 +107,7 @@ class ShardedErasure:
     def _is_applicable(self) -> bool:
         """Return whether any member may have a selected entry."""
         shards = self._active_peer().rebalancer
+        # Shards are in use if any member has announced its part in them, or this member has any.
         is_used = shards.placement.announcements.participants() or shards.replicas.by_shard
         return bool(is_used) and self._target.may_be_sharded
 
@@ -135,6 +141,10 @@ class ShardedErasure:
             )
 
     async def _run_passes(self, timeout: float) -> None:
+        """Repeat passes until no member finds an entry, or for at most `timeout` seconds.
+
+        While a map is unnamed, the passes continue for a short time, because its name may arrive.
+        """
         deadline = trio.current_time() + timeout
         names_due_at = trio.current_time() + min(NAME_REPLICATION_SECONDS, timeout / 2)
         name, key, is_prefix = self._target
@@ -146,12 +156,15 @@ class ShardedErasure:
             request = [name, key, bool(is_prefix), MAX_TIMESTAMP if until is None else until]
             # An unresponsive member must leave time for the next pass, which ignores it.
             pass_timeout = max(remaining / 2, POLL_INTERVAL_SECONDS)
+            # Members that stopped before the pass are harmless, because the pass searches whatever
+            # they handed off.
             stops_before = self._active_peer().roster.stopped()
             answers = await self._messaging.query(
                 SHARDED_ERASURE_TOPIC, request, pass_timeout, where=None, relays=0
             )
             reports = await self._collect_reports(answers, recipients)
             if answers.silent:
+                # Ask the silent members again in the next run, but no longer wait for them now.
                 self._clearance.on_no_response(answers.silent)
                 recipients = [*reports]
             if not reports:
@@ -193,6 +206,7 @@ class ShardedErasure:
             peer.shard_eraser.write_orders(
                 sorted({*absent, *uncleared}), selectors, self._started_at
             )
+        # Record the uncleared members, so that `stopped_uncleared` notices if any of them stops.
         self._clearance.on_run_end(
             peer.roster,
             running={peer.name, *peer.roster.running_full_members()},
@@ -214,7 +228,7 @@ class ShardedErasure:
         self.has_kept_names = not {*names}.isdisjoint(map_names(peer))
 
     def _uncleared(self) -> list[str]:
-        """Return the members that have not left and may still have a selected entry."""
+        """Return the running and the failed members that may still have a selected entry."""
         peer = self._active_peer()
         peer.rebalancer.placement.refresh()
         cleared = self._clearance.cleared
@@ -225,6 +239,7 @@ class ShardedErasure:
         if not self._is_applicable():
             return []
         uncleared = self._uncleared()
+        # The cluster still expects these stopped members to return with their shards.
         awaited = self._active_peer().rebalancer.placement.awaited()
         return [
             *uncleared,

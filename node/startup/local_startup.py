@@ -14,6 +14,11 @@ Replicated data is merged from read-only snapshots, so any number of processes c
 Shards cannot be merged in this way, because they move only between members. A temporary member runs
 on each unused subdirectory with shards (`local_group/recovery.py`), and sharded calls wait for it.
 Until then, the subdirectory is one of the peer's `expected_directories`.
+
+The *peer* is the node's protocol state machine. Its `local_sources` track steps 2 and 3: the
+processes that have not announced their data (`unresponsive`), and whether the last check is still
+to come (`has_unread_directories`). Their `wait_reason` is "" once neither is left. A *range sync*
+is a download of data from another member.
 """
 
 from __future__ import annotations
@@ -134,8 +139,11 @@ class LocalStartup:
         delay_ends_at = check_at + FIRST_SCAN_DELAY_SECONDS
         while placement.expected_directories and self._peer.phase == "running":
             now = trio.current_time()
+            # The application's first call to a sharded map sets `is_needed`.
             has_waiting_call = placement.is_needed
             if now >= check_at and (has_waiting_call or now >= delay_ends_at):
+                # The scan starts the temporary members. An urgent scan runs in this process, even
+                # if another process is responsible for the unused subdirectories.
                 shared_dir.request_scan(is_urgent=True)
                 remaining = self._ids_with_shards(await self._summarize())
                 apply(placement.expect_directories, placement.expected_directories & remaining)
@@ -151,11 +159,13 @@ class LocalStartup:
         grace_ends_at = trio.current_time() + REPLICATION_GRACE_SECONDS
 
         def count_missing(path: Path) -> int:
+            """Count the updates that the subdirectory `path` has and the store lacks."""
             spans = summaries[path].context.beyond(peer.store.context)
             return sum(high - low + 1 for _, low, high in spans)
 
         paths = [path for path in summaries if path not in skipped]
         while paths := [*filter(count_missing, paths)]:
+            # Prefer to receive the updates from a running member, which is faster than the disk.
             is_early = trio.current_time() < grace_ends_at
             may_arrive = peer.is_range_syncing or (is_early and peer.roster.running_full_members())
             if may_arrive and not self._is_check_forced:
@@ -187,8 +197,8 @@ class LocalStartup:
         ranges = saved_state.key_ranges(source, self._peer.store, saved_at)
         restore = self._peer.begin_restore()
         while not apply(restore.begin):
-            # A download from a member (a range sync) blocks the merge, and may never finish.
-            # Abandon it, because the loaded data is complete.
+            # A range sync blocks the merge, and may never finish. Abandon the range sync, because
+            # the loaded data is complete.
             await trio.sleep(POLL_SECONDS)
             apply(self._peer.abandon_range_sync)
         try:
@@ -229,7 +239,8 @@ class LocalStartup:
         paths = map(self._shared_dir.path, self._shared_dir.numbers())
         found = [summaries[path] for path in paths if path in summaries]
         # Retained replicas are copies that their member kept after handing them off. They add
-        # nothing to a member that has every shard.
+        # nothing to a member that has every shard. `once_complete` has the shards of which this
+        # member has a complete replica, or had a complete replica before its restart.
         has_every_shard = self._peer.rebalancer.replicas.once_complete == all_shards()
         return {
             summary.directory_id
