@@ -14,6 +14,10 @@ a new member behind the same object. When a node really starts depends on the pr
 
 A fork server imports the main module only to fork workers from it, so its workers always rejoin.
 A pool worker normally joins as an observer: a member that is given no shards, keys or leadership.
+
+A deferred start has two halves. `_start_on_first_call` installs `_rejoin` as a hook in the node's
+lock, which calls to the node acquire. The first call then runs `_rejoin`, which starts the thread.
+If the application makes no call, a background thread makes the first call in `_rejoin_soon`.
 """
 
 from __future__ import annotations
@@ -63,6 +67,10 @@ class Starter:
 
     The owner's `_thread` is None until the node starts in this process. Its `_runtime` and `_node`
     belong to one member, so a child that rejoins replaces them.
+
+    `_state` is shared with the owner. In it, `is_stop_requested` means that the application has
+    stopped the node since the last `start`, and `is_rejoining` means that this process is a child
+    that rejoins and has not called `start` yet.
     """
 
     def __init__(self, owner: ThreadedNodeBase, *, children_rejoin: bool) -> None:
@@ -112,6 +120,8 @@ class Starter:
         return is_observer and self._owner._thread is None and process_family.is_importing()
 
     def _start_now(self) -> None:
+        """Start the node's thread, and wait until the node is running."""
+        # If gunicorn runs as root with `--user`, the block runs as that user and the flag is true.
         with process_family.as_service_user() as self._started_as_worker_user:
             thread = self._owner._start_thread()
             try:
@@ -150,9 +160,10 @@ class Starter:
             return
         self.worker_setup.tags = dict(owner.tags)
         if self._started_as_worker_user and owner.config.application is not None:
-            # The processes of an application find each other through files of a single user, so
-            # root cannot stay. Without a disk, the node waits in the background until a worker has
-            # the data that the import has written.
+            # With the setting `application`, the processes on a host find each other through files
+            # of a single user, so the master, which runs as root, must leave. With a disk, the
+            # leave finishes before the fork. Without a disk, the leave continues in the background,
+            # and waits up to `handover` seconds until a worker has the data that the import wrote.
             if owner.config.data_dir is None:
                 owner._runtime.config = replace(
                     owner._runtime.config, handover=FIRST_WORKER_TIMEOUT_SECONDS
@@ -169,6 +180,7 @@ class Starter:
         # A master that left only because it runs as root still wants its workers to rejoin.
         has_ended = parent_has_stopped and not self._started_as_worker_user
         is_closed = self._state.is_stop_requested or has_ended
+        # The child inherits the node if the application still wants the node to run in children.
         is_inherited = is_from_fork_server or (self._children_rejoin and not is_closed)
 
         self._forget_parent_role()
@@ -196,6 +208,7 @@ class Starter:
         if owner._node.phase != "new":
             self._parent_address = owner._node.address
         self._prepare_to_rejoin(siblings)
+        # The first call normally waits for the updates that the parent had, the `parent_context`.
         if parent_has_stopped:
             # The parent cannot send its data anymore, so the first call must not wait for it.
             owner._runtime.parent_context = None

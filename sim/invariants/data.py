@@ -20,6 +20,10 @@ Three mechanisms let a correct store differ from the model:
 * A *range sync* copies leaves from another member, one key range at a time, and extends the causal
   context only at the end. Meanwhile, a key can have an *extra context* of further updates.
 
+`report.exempt(exemption, when=condition)` counts a use of a documented exception, such as DATA-1 in
+`docs/reference/guarantees/`, and returns the condition. A *step* is the handling of one datagram,
+timer or API call. An `Origin` has the process, the time and the dot of an update.
+
 A range sync that resolves differing digests is called a *repair*. The member that supplies the
 leaves is its *partner* or *server*. `a.beyond(b)` yields the dots of context `a` that `b` lacks.
 """
@@ -99,14 +103,18 @@ class Replica:
 
     store: Store
     version: int = -1
+    """The change counter of the store at the last check, or -1 before the first check."""
     last_modeled: int = 0
     """The counter of the replica's last local update that has been added to the model."""
     context: CausalContext = field(default_factory=CausalContext)
     live: dict[bytes, Entry] = field(default_factory=dict)
+    """The writes that the store had under each key when the key was last checked."""
     touched: dict[bytes, None] = field(default_factory=dict)
     """The keys that may differ from `live`, in the order of their first change."""
     hidden: dict[bytes, None] = field(default_factory=dict)
-    """The keys with writes that have expired according to the replica's clock."""
+    """The keys with writes whose TTL has passed according to the replica's clock. The store hides
+    such writes from readers before it drops them.
+    """
     key_progress: dict[bytes, KeyProgress] = field(default_factory=dict)
     range_sync_context: CausalContext = field(default_factory=CausalContext)
     """The merged contexts of the replica's range sync partners. A range sync applies the partner's
@@ -197,6 +205,7 @@ class DataChecker:
     def on_write(self, host: Host, peer: Peer, now: int) -> None:
         """Add the new local updates of a process to the model."""
         store, replica = peer.store, self._replicas[host.index]
+        # The log maps the counter of each local update to the key that the update has changed.
         log = store.log.get(store.replica, {})
         if replica.last_modeled + 1 not in log:
             self._report(Rule.UNIQUE_DOTS, host.name, now, "a write did not get a new dot")
@@ -222,6 +231,7 @@ class DataChecker:
                 self._report_dot(Rule.UNIQUE_DOTS, host, now, dot, "exists twice")
                 continue
             dots.append(dot)
+            # A marker is a text that must never appear unencrypted in a datagram.
             self._encryption.add_marker(parse_key(key)[0])
             if write is not None:
                 *_, payload = write
@@ -240,6 +250,7 @@ class DataChecker:
         replica.hidden = dict(store.expiries.hidden)
         if store.version == replica.version and not dropped:
             return
+        # `range_merger.progress` is set only during a range sync.
         if (
             store.range_merger.progress is not None
             and store.range_merger.progress.known is not None
@@ -252,6 +263,7 @@ class DataChecker:
         context = store.context.copy()
         self._check_changed_keys(host, replica, context, now)
         replica.version = store.version
+        # Keep the recent contexts, which `_check_durability` compares with the disk after a crash.
         history = replica.past_contexts
         if not host.paused:
             history.append(PastContext(now, context))
@@ -340,8 +352,10 @@ class DataChecker:
                 continue
             leaf_type = store.schema.leaf_type(update.key)
             if dot in store.update_log.truncated and not leaf_type.is_visible((update.write,)):
-                # The tombstone was garbage-collected after all members had seen it.
+                # The write is a tombstone that is no longer in the update log. It was
+                # garbage-collected after all members had seen it.
                 continue
+            # Neither a TTL nor an update that this store has applied explains the missing write.
             if (delete := self._replaced_by(update, known_removals)) is not None:
                 # Only the partner of a range sync has seen the update that removed the write.
                 self._early_deletes.add(delete)
@@ -364,7 +378,8 @@ class DataChecker:
         """Return whether members may disagree about a key until they have repaired it.
 
         This applies to a damaged key, and to a key with a put that may have arrived after the
-        tombstone of a concurrent delete was collected.
+        tombstone of a concurrent delete was collected. For example, A puts `x` while it is cut off,
+        and B deletes `x`. If B collects the tombstone before the put arrives, `x` reappears at B.
         """
         if key in self.damaged_keys:
             return self._report.exempt(self.damaged_keys[key])
@@ -404,6 +419,7 @@ class DataChecker:
         """
 
         def visible(entries: Mapping[bytes, Entry], key: bytes) -> Entry:
+            # Digests ignore the writes with a TTL, so the comparison ignores them too.
             entry = non_expiring(entries.get(key, ()))
             return entry if entry and store.schema.leaf_type(key).is_visible(entry) else ()
 
@@ -424,7 +440,10 @@ class DataChecker:
         )
 
     def _differ_in_losers(self, store: Store, key: bytes, entry: Entry, other: Entry) -> bool:
-        """Return whether two leaves have the same winner, and differ only in deleted puts."""
+        """Return whether two leaves have the same winner, and differ only in deleted puts.
+
+        A *loser* is a concurrent write that a leaf stores behind its winner.
+        """
         shared = {*dots_of(entry)} & {*dots_of(other)}
         losers = [write for write in (*entry, *other) if dot_of(write) not in shared]
         if not (entry and other and losers and values_equal(entry[0], other[0])):
@@ -496,6 +515,8 @@ class DataChecker:
 
     def check_acks(self, host: Host, peer: Peer, hosts: Sequence[Host], now: int) -> None:
         """Check that each process has the updates that `peer` counts as acknowledged by it."""
+        # For each member name, `seen` is the context that `peer` believes the member to have. A
+        # claim is an entry of the member table, and its epoch identifies one start of the member.
         acknowledged = peer.components.replication.progress.by_name
         for other in hosts if acknowledged else ():
             claim = peer.components.membership.get(other.member)
@@ -539,7 +560,11 @@ def is_tombstone(write: Write | None) -> bool:
 
 
 def _live_leaves(store: Store) -> dict[bytes, Entry]:
-    """Return a copy of all leaves, with the hidden writes of expired names."""
+    """Return a copy of all leaves, including the writes that are hidden by an expired name.
+
+    Apart from the TTL of a write, a whole named value can have a deadline. After the deadline, the
+    store omits the value's writes from `entries`, but still has them.
+    """
     return store.entries | {key: store.live_writes(key) for key in store.hidden.all_keys()}
 
 

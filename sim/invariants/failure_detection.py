@@ -49,7 +49,9 @@ class TableSize(NamedTuple):
 
     since: int
     members: int
+    """The number of alive and suspected members, including the process itself."""
     unsuspected: int
+    """The number of those members that are not suspected. 1 means only the process itself."""
 
 
 class SizeRange(NamedTuple):
@@ -70,6 +72,7 @@ class StepHistory:
     sizes: list[TableSize] = field(default_factory=list)
     """Every change in the size of the member table, oldest first."""
     reported_states: dict[str, str] = field(default_factory=dict)
+    """The state of each member in the latest event that the process reported about it."""
     joined_at: dict[str, int] = field(default_factory=dict)
 
     def sizes_since(self, start: int) -> SizeRange:
@@ -152,6 +155,7 @@ class SuspicionsChecker:
             history.joined_at[name] = history.latest_step
         # A rename frees a name, and another process can take the name in the same step. The table
         # then holds a claim that did not cause the event.
+        # A claim that a member has left names an accuser only if the leave was forced.
         was_forced_out = (
             isinstance(event, gossip.MemberLeft)
             and claim.state is State.LEFT
@@ -192,6 +196,7 @@ class SuspicionsChecker:
             self._report(Rule.NO_EARLY_SUSPICION, host.name, now, detail)
         paused_for = history.latest_step - history.previous_step
         # A running process wakes for every probe, so a gap of two intervals indicates a pause.
+        # `health.factor` is the local health multiplier of Lifeguard, which stretches the interval.
         longest = 2 * timing.probe_interval * peer.components.membership.health.factor
         if self.is_timer_step and timing.late and paused_for > longest:
             detail = f"{claim.name} is suspected after a local pause of {paused_for / SECOND:.1f} s"
@@ -199,6 +204,10 @@ class SuspicionsChecker:
 
     def _check_failure(self, host: Host, peer: Peer, claim: Claim, now: int) -> None:
         """Report a failure declared with too few accusers before the suspicion timeout.
+
+        Besides a known exit, three things justify a failure, and are tested in this order: enough
+        accusers, the shorter wait of a process that suspects all other members, and the expiry of
+        the process's own suspicion timeout.
 
         Also report a failure declared so late that the process must have been paused.
         """
@@ -249,6 +258,8 @@ class SuspicionsChecker:
         others = sizes.smallest - 1
         if timing.refusals and _count_icmp_errors(case) >= max(2, min(timing.refusals, others)):
             return True
+        # Otherwise, some member must have declared the failure, and that member counts as an
+        # accuser. If A and B accuse the suspect and C declares it failed, there are three accusers.
         needed = min(timing.verdicts, max(2, others))
         accusers = {name for name, _ in case.accusers}
         declarers = self._declarers.get((claim.name, claim.epoch, claim.incarnation), ())
@@ -267,11 +278,14 @@ def _has_waited_as_sole_survivor(
     """Return whether a process that suspects all other members has `waited` long enough.
 
     No member is left to confirm its suspicions. If the suspect's port is closed, the process
-    therefore uses the shortest timeout, and counts it from its first suspicion of any member.
+    therefore uses the shortest timeout, and counts it from its first suspicion of any member. Each
+    individual suspicion must still last one probe interval, or the shortest timeout if that is
+    less.
     """
     members, _, unsuspected = history.sizes_since(case.began)
     if unsuspected != 1 or not timing.refusals or not _count_icmp_errors(case):
         return False
+    # The timeout is shortest if every member is an accuser.
     shortest = suspicion_timeout(timing, members, members, unsuspected)
     waited_for_all = waited + case.began - history.suspecting_since(case.began)
     return waited >= min(shortest, timing.probe_interval) and waited_for_all >= shortest
@@ -353,7 +367,8 @@ class DeparturesChecker:
         # The leaving member may have been due to probe the crashed member.
         self._crash = None
         wait = peer.components.timing.leave_timeout
-        # Without faults, the other members quickly receive all data and acknowledge the leave.
+        # The handoff and the announcement each get half of `leave_timeout`. Without faults, the
+        # other members quickly receive all data and acknowledge the leave.
         limit = min(wait, wait // 2 + MAX_LEAVE_ANNOUNCEMENT_NS)
         limit_with_faults = wait + MAX_LEAVE_OVERRUN_NS
         others = [other.process for other in self._hosts if other.running and other is not host]
@@ -362,8 +377,10 @@ class DeparturesChecker:
             limit_with_faults += MAX_HANDOFF_NS
         if not fault_free or not all(other.has_caught_up for other in others):
             limit = limit_with_faults
+        # A member that is alone may first ask its seeds twice, and wait `pull_delay` each time.
         if not peer.roster.running():
             limit += 2 * peer.components.timing.pull_delay
+        # A member that takes part in sharding also hands off its shards.
         deadline = clock + limit + (MIN_SHARD_HANDOFF_NS if peer.rebalancer.is_used else 0)
         grace = max(0, limit_with_faults - limit)
         self._leaving[host.index] = PendingLeave(process_id(host), deadline, clock, grace)

@@ -10,6 +10,12 @@ records that each process really had, and verifies the signature of every accusa
 
 A *claim* is one entry of a member table. Its *epoch* grows with each restart of the member, and its
 *incarnation* whenever the member refutes a suspicion or changes its record.
+Its *key* is the member's public identity key. Two processes with different keys can compete for one
+name, in which case a process may rename itself. A *clone* is a process that has started from a copy
+of another member's disk. `host.name` is fixed, whereas `host.member` is the member's current name.
+
+A failed or departed member is eventually *reaped*: it is removed from the table, and a *tombstone*
+keeps its last claim. A *step* is the handling of one datagram, timer or API call.
 """
 
 from __future__ import annotations
@@ -105,6 +111,7 @@ class MembersChecker:
         membership, timing = peer.components.membership, peer.components.timing
         if observer.own_claim is not membership.me:
             self._check_own_claim(host, observer, membership.me, now)
+        # A running process takes a step for every probe, so a longer gap indicates a pause.
         was_paused = clock - observer.last_step > timing.probe_interval + timing.probe_timeout // 2
         if was_paused:
             self._restart_detection(observer)
@@ -125,7 +132,8 @@ class MembersChecker:
         observer, membership = self._observers[process_id(host)], peer.components.membership
         size = len(self._hosts)
         observer.next_full_check = now + TABLE_CHECK_INTERVAL_NS * size
-        # A slow process may miss the deadline of every probe (MEMBER-4).
+        # A nonzero `service_time_ns` simulates a slow CPU. A slow process may miss the deadline of
+        # every probe (MEMBER-4).
         if host.service_time_ns:
             self._restart_detection(observer)
         # If the table is unchanged and no member is down, the previous check still holds.
@@ -161,6 +169,8 @@ class MembersChecker:
         knows_established = any(map(membership.get, self._done_waiting - {peer.name}))
         if waited < JOIN_TIMEOUT_NS and not knows_established:
             responded = observer.listed_addresses | reconnect._responders.keys()
+            # A seed address that was saved on disk comes with the name of its member. That member
+            # may have been found at another address.
             for address, name in reconnect._join_addresses.items():
                 if address not in responded and membership.get(name) is None:
                     detail = f"stopped waiting for {address} after only {waited / SECOND:.3f} s"
@@ -180,8 +190,9 @@ class MembersChecker:
         if previous is None:
             return
         if (previous.key, previous.name) != (me.key, me.name):
-            # A clone or a renamed member gives its name up. Its own claim had replaced whatever it
-            # knew about another holder of that name.
+            # A clone or a renamed member gives its name up. While it held the name, its own claim
+            # had replaced any claim about another holder. It may now learn of that holder with a
+            # lower epoch, which must not be reported as a step backward.
             observer.beliefs.pop(previous.name, None)
         if _precedence(me) < _precedence(previous):
             detail = f"{host.name} announced {_precedence(me)} after {_precedence(previous)}"
@@ -249,7 +260,8 @@ class MembersChecker:
 def _was_reaped(peer: Peer, old: Claim, new: Claim) -> bool:
     """Return whether the name was released between the claims `old` and `new`.
 
-    A reaped member's last claim may be accepted again, as may any claim with a different key.
+    A member with a different key may take the name if the member of `old` has stopped or has been
+    reaped. With the same key, `new` must repeat the epoch and the incarnation of the reaped claim.
     """
     if new.key != old.key and not old.state.running:
         return True

@@ -5,6 +5,10 @@ can expire at the wrong time until then, or if the wrong clocks win the vote. Th
 exceptions to the guarantees. A predicate that grants one also counts it in the report:
 `report.exempt(exemption, when=condition)` returns the condition.
 
+`ClockVotes` keeps the latest time at which each host's clock was wrong (`wrong_at`), and at which
+half or most of the clocks in a member's vote were wrong. `ClockErrors` keeps the size of the
+errors. An `Origin` has the process and the time of a write.
+
 Times are in nanoseconds since the start of the run, except for readings of a wall clock.
 `clocks.error` is a host's wall clock minus the true time, and `clocks.elapsed` is the true time
 since the start of the run.
@@ -56,6 +60,7 @@ class WrongClocks:
         self._clock_errors = ClockErrors()
         self._votes = ClockVotes(hosts)
         self.total_sleep = 0
+        """The total time for which hosts were suspended."""
         self._unnoticed_sleep = 0
         """The part of `total_sleep` from sleeps that were too short for a member to detect."""
 
@@ -118,12 +123,17 @@ class WrongClocks:
 
         A hybrid clock is never behind its wall clock. It adopts a remote timestamp that is at most
         `MAX_DRIFT_NS` (one minute) ahead of its wall clock.
+
+        The lower bound is therefore the host's wall clock. The upper bound is the highest reading
+        of any clock that the host may have adopted. If B's clock is 30 s ahead of A's, a write of A
+        may have a timestamp that is 30 s ahead, because A may have seen a write of B.
         """
         wall = host.clocks.wall()
         latest = self._by_host.get(host.index)
         own_peak = wall if latest is None else max(wall, latest.peak_wall)
         bound = own_peak + MAX_DRIFT_NS
         # A sharded write takes its timestamp from the followed clock, and hybrid clocks observe it.
+        # `peak_followed` is the highest reading of a remote clock that a process has followed.
         followed = (process.peak_followed for process in self._by_replica.values())
         walls = (process.last_wall for process in self._by_host.values())
         peaks = (*self._wall_peaks, *followed, *walls)

@@ -10,6 +10,13 @@ The rule compares two numbers: a write may be lost only if `failures >= copies`.
 
 A *participant* is a member that stores shards. A replica has received a write if the write's ID,
 its `dot`, is in `replica.seen`. To find a write, the checker searches every member and every disk.
+
+`_copies` follows a write through three stages. When the write starts, it is the number of replicas
+that the writer needs. At the acknowledgement, it becomes the number that the checker finds. After
+each leave or exit, `_limit_copies` lowers it to what the remaining members can store.
+
+A host has a `peer` while its process runs or is leaving, and `host.running` excludes a leave.
+`rebalancer.placement` is one member's view of which participants should store each shard.
 """
 
 from __future__ import annotations
@@ -39,7 +46,9 @@ from coterie.sim.invariants.sharding.writes import (
 )
 
 FAILURE_DETECTION_NS = 2 * SECOND
-"""The minimum time after a failure before `Placement.under_replicated` is taken into account."""
+"""The minimum time after a failure before the checker believes the members' own reports that all
+shards are fully replicated. Until a member detects the failure, it still counts the lost replicas.
+"""
 
 
 class DurabilityChecker:
@@ -94,7 +103,9 @@ class DurabilityChecker:
     def _limits_of_leavers(self, writer: Host, network: Network, now: int) -> Iterator[int]:
         """Yield, for each leaving member, how many replicas can remain after its handoff.
 
-        Such a member may have confirmed a write of `writer`, and handed off its replica since.
+        Such a member may have confirmed a write of `writer`, and handed off its replica since. The
+        first limit is the number of running members. If the leaving member can reach `writer`, the
+        second limit is the number of members that it can reach for its handoff.
         """
         for leaver in self._hosts:
             if leaver.peer is not None and leaver.peer.phase == "leaving":
@@ -122,6 +133,7 @@ class DurabilityChecker:
         rebalancer = host.process.rebalancer
         if not rebalancer.replicas.by_shard:
             return
+        # Each participant publishes a status, whose epoch identifies one start of the member.
         statuses = rebalancer.placement.announcements.statuses
         known = {(name, status.epoch) for name, status in statuses.items()}
         others = [other.process for other in self._hosts if other.running and other is not host]
@@ -199,8 +211,10 @@ class DurabilityChecker:
         """Mark each write that has no replica left, and report it if too few members failed."""
         for key in self._writes:
             while (last := latest_acked(self._writes[key])) is not None:
-                # After enough failures, a surviving concurrent write must not hide the loss. The
-                # loss would otherwise be blamed on the failure that destroys the concurrent write.
+                # After enough failures, a surviving concurrent write must not hide the loss.
+                # Suppose that crashes destroy all copies of `last`, while B keeps a concurrent
+                # write. If B counted as a replica, the loss would show only when B fails later, and
+                # would be blamed on that failure.
                 may_be_lost = self.failures >= self._copies[last]
                 if self._count_replicas(key, last, or_later=not may_be_lost):
                     break
@@ -245,6 +259,7 @@ def _is_on_disk(host: Host, key: str, write: Write) -> bool:
     if host.diskless or host.disk.is_damaged:
         return False
     shard = shard_number(key)
+    # Load only this shard's records, whose keys start with the shard number, and the writer table.
     records = Persistence(host.disk.read(0)).take_shards().items()
     replicas = ShardReplicas("checker", HybridClock(lambda: 0), None)
     # The records on the disk may be corrupt.

@@ -6,7 +6,11 @@ higher timestamp wins. A can then be visible because a clock was wrong, or becau
 If B is a delete, A can also return once the tombstone is purged: after the time `horizon`, or when
 a member stores `horizon_events` tombstones.
 
-A put stores its unique number as its value. A *participant* is a member that stores shards.
+Writes are numbered in the order in which they start, and a put stores its number as its value. A
+write is *propagated* once all members have been connected for so long after its acknowledgement
+that every read must reflect it. Its *holders* are the (host, peer) pairs that had it at the
+acknowledgement. A *participant* is a member that stores shards.
+
 A predicate that accepts a documented exception also counts it in the report.
 """
 
@@ -127,7 +131,12 @@ class WriteOrder:
     def _why_earlier_may_win(
         self, key: str, earlier: list[Write], last: Write, is_final: bool
     ) -> Exemption | None:
-        """Return why one of the `earlier` writes may win against `last`, or None if none may."""
+        """Return why one of the `earlier` writes may win against `last`, or None if none may.
+
+        Each of the `earlier` writes was acknowledged before `last` started. `unordered` has the
+        writes that `last` may have failed to replace. `missed` has the writes that a holder of
+        `last` is known to have lacked.
+        """
         writes, positions = self._writes[key], self._positions
         position = positions[last]
         # Only timestamps order these writes relative to `last`.
@@ -143,12 +152,15 @@ class WriteOrder:
             and unordered
         ):
             return Exemption.OUTLIVED_EXPIRED_ENTRY
+        # If the two writers knew no participant in common, they were in separate clusters, and the
+        # delete could not reach the earlier write.
         if last.is_delete and any(
             positions[w].known_hosts.isdisjoint(position.known_hosts) for w in earlier
         ):
             return Exemption.DELETE_IN_SEPARATE_CLUSTER
         if last.is_delete and any(self._outlived_tombstone(w, last) for w in missed):
             return Exemption.SHARD_PUT_BEYOND_HORIZON
+        # A clock that was ahead may have given an earlier write the higher timestamp.
         if any(
             positions[w].timestamp.high > position.timestamp.low + MAX_SKEW_NS for w in unordered
         ):
@@ -157,10 +169,14 @@ class WriteOrder:
 
     def _outlived_tombstone(self, put: Write, delete: Write) -> bool:
         """Return whether `put` arrived after members could purge the tombstone of `delete`."""
+        # A tombstone stays for the minimum retention time. Unless a member has had too many
+        # tombstones since the delete started, it also stays for the time `horizon`.
         retention = shard_expiry.TOMBSTONE_RETENTION_NS
         if self._too_many_tombstones_at < delete.started_at:
             _, holder = delete.holders[0]
             retention = max(retention, holder.components.timing.horizon)
+        # A put that has not propagated may still arrive now. `clocks.elapsed` is the current time,
+        # and `slack` is the tolerance for clock drift.
         arrived_at = put.propagated_at or self._hosts[0].clocks.elapsed
         return arrived_at - delete.started_at + self._exemptions.clocks.slack >= retention
 
