@@ -5,9 +5,11 @@ is the exclusive right to write one part of every counter, and passes from proce
 reset leaves a tombstone with the part's totals, so that only later increments count. A part is
 *visible* while it counts toward the value, and a tombstone is *stable* once all members have it.
 
-Only the owner of a lane knows that a reset part has no later version. Such a version can be in any
-copy of a data directory, or in a backup, and would count in full if the tombstone were simply gone.
-No exact rule can therefore forget the totals that were reset, but they need only a few bits:
+Suppose that A's part is reset at a total of 10, and that A counts on to 12 and crashes before it
+sends the 12. If the 12 ever returns, the counter must read 2. Without the tombstone, it would read
+12. Only the owner of a lane knows that a reset part has no such later version, which can be in any
+copy of a data directory, or in a backup. No exact rule can therefore forget the totals that were
+reset, but they need only a few bits:
 
 1. Any member may remove a tombstone, if it adds the totals to the archive
    (`coterie.crdt.maintenance.part_archive`) in the same batch. The archive is an internal map of
@@ -82,7 +84,9 @@ class ArchivedParts:
         self._writer = writer
         self._unowned_lanes = unowned_lanes
         self._visible_parts: dict[str, dict[bytes, None]] = {}
-        """The keys of the visible parts in `LaneWriter.archived_lanes`, by block."""
+        """The keys of the visible parts in `LaneWriter.archived_lanes`, by block. A part may arrive
+        before its archived totals, so these parts are checked again when their block changes.
+        """
         self._has_new_lane = False
         """Whether a lane has entered the archive since the last scan of the store's keys began."""
         self._unscanned_keys: list[bytes] = []
@@ -90,6 +94,9 @@ class ArchivedParts:
 
     def run_pending(self, now: int) -> None:
         """Check the parts that have changed, and schedule the archiving of new tombstones."""
+        # The store reports a changed part only if its lane is already archived. When a lane enters
+        # the archive, a scan of all keys finds the parts that the store had before. Of the scanned
+        # keys, `on_keys_changed` adds those of archived lanes to `unchecked_parts`.
         if self._has_new_lane and not self._unscanned_keys:
             self._unscanned_keys, self._has_new_lane = [*self._store.entries], False
         if self._unscanned_keys:
@@ -117,6 +124,7 @@ class ArchivedParts:
         self._archive_lanes(self._unowned_lanes(), now)
 
     def _archive_lanes(self, lanes: list[str], now: int) -> None:
+        """Archive one slice of the last of `lanes`, and schedule the next until none is left."""
         self._work.add("lanes")
         if not lanes or not self._maps.may_write:
             return
@@ -133,9 +141,11 @@ class ArchivedParts:
         removals = []
         for key in [*islice(tombstones, MAX_TOMBSTONES_PER_SLICE)]:
             location = locate(counter_part(key))
+            # Archive only a key that has a place in the archive, and still holds a tombstone.
             if location is not None and key in store.entries and not store.is_visible(key):
                 if location.block not in blocks and len(blocks) == MAX_BLOCKS_PER_SLICE:
                     continue
+                # These are the total increments and the total decrements that were reset.
                 up, down, *_ = PNCounter.tombstone_for(store.entries[key])
                 blocks.setdefault(location.block, {})[location.offset] = up, down
                 removals.append(key)
@@ -155,6 +165,7 @@ class ArchivedParts:
             return
         values = [value for _, value in self._map.versions(block)]
         self._writer.archive_sizes[block] = len(pack([block, *values]))
+        # The name of a block begins with its lane, as the name of a part does.
         lane = lane_of(block.encode()).encode()
         if lane not in self._writer.archived_lanes:
             self._writer.archived_lanes.add(lane)

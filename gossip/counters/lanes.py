@@ -39,6 +39,14 @@ Everything else is policy, and affects only space. A starting process requests a
 or the first acceptor of a parked lane. Only the keeper claims a parked lane, so claims rarely
 compete.
 
+A process can own several lanes, but increments in only one:
+
+* `_default_lane` is the lane that the process has created for itself.
+* `_owned` has the lanes that the process has received or claimed.
+* `writer.lane` is the lane for the next increment, and is one of the above.
+* `writer.last_used_lane` is the lane of the latest increment or sharded write. It is empty before
+  the first, and so tells whether a lane has been used.
+
 The type `Claim` is SWIM's record of a member, and has nothing to do with the claim of a lane.
 """
 
@@ -142,6 +150,7 @@ class Lanes:
         rpc.handlers[RpcKind.LANE_REQUEST] = self._on_lane_request
         rpc.handlers[RpcKind.LANE_CONFIRMATION] = self._on_confirm_request
         self.writer = store.enable_lanes()
+        """The state that is shared with the store, which reads it for every increment."""
         self._erased_parts = ErasedParts(shared, store, maps, self.writer)
         self.archive = ArchivedParts(shared, store, maps, self.writer, self._unowned_lanes)
         self._default_lane = store.replica
@@ -182,6 +191,7 @@ class Lanes:
     @property
     def is_busy(self) -> bool:
         """Whether a lane is being transferred to this process."""
+        # A keeper has agreed to a request, but this process does not use the granted lane yet.
         is_granted = "granted" in self._timers and self.writer.lane == self._default_lane
         return bool(self._is_requesting or is_granted or self._claims or self._unchecked)
 
@@ -212,16 +222,20 @@ class Lanes:
         for lane in [*self._unchecked]:
             record, claim = self._records.get(lane), self._claims.get(lane)
             if record is None or record.owner != self._store.replica:
+                # The lane is parked, belongs to another process, or has competing records.
                 self._claims.pop(lane, None)
                 self._disown(lane)
             elif lane in self._owned:
                 pass
             elif record.acceptors and (claim is None or claim.unconfirmed):
-                # The next confirmation marks the lane as unchecked again.
+                # This process has claimed a parked lane, but not all acceptors have confirmed
+                # (rule 6). The next confirmation marks the lane as unchecked again.
                 self._disown(lane)
             elif self._has_seen_increments(lane):
                 self._take(lane, record)
             else:
+                # This process is still catching up (rule 3). Keep the lane in `_unchecked`, and
+                # request another call of `run_pending`.
                 self._work.add("lanes")
                 continue
             del self._unchecked[lane]
@@ -237,7 +251,8 @@ class Lanes:
             self.writer.writer_ids.setdefault(lane, writer_id)
         self._claims.pop(lane, None)
         if self._wants_lane and not record.is_spare:
-            # This abandons a lane that an early increment has created.
+            # This process has requested or claimed the lane. It switches even if it has already
+            # incremented in its default lane, which is then abandoned.
             self.writer.lane = lane
             self._wants_lane = False
 
@@ -269,12 +284,15 @@ class Lanes:
         """Act on changed records, serve requests, and collect tombstones."""
         self._check_ownership()
         if not self._maps.is_open:
-            # The application is suspended inside a batch, so retry later.
+            # The store accepts no writes. Either it is frozen for a leave, or the application is
+            # suspended inside a batch. In the second case, retry later.
             if self._store.in_batch:
                 self._timers.set("retry", now + RETRY_INTERVAL_NS, self.run_pending)
             return
         self._serve_requests(now)
         self._request_lane(now)
+        # `housekeeping` marks these writes as the protocol's own. An observer, which is a member
+        # that only replicates data, does not delay its leave for such writes.
         with self._shared.housekeeping():
             self._collect_tombstones(now)
             self._erased_parts.run_pending((self._default_lane, *self._owned), now)
@@ -299,7 +317,10 @@ class Lanes:
         return [lane for lane in self.writer.tombstones if lane and not has_owner(lane)]
 
     def _collect_tombstones(self, now: int) -> None:
-        """Remove the tombstones in the lanes that this process owns."""
+        """Remove the tombstones in the lanes that this process owns (rule 4).
+
+        `writer.tombstones` has only *stable* tombstones, which all members have seen.
+        """
         tombstones = self.writer.tombstones
         for lane in (self._default_lane, *self._owned):
             if lane not in tombstones:
@@ -408,6 +429,7 @@ class Lanes:
                 self._flush(now)
                 respond(YES, now)
             elif now < deadline and self._claim_for_requests(now):
+                # A lane is on its way. The request stays queued for a later `run_pending`.
                 return
             else:
                 respond(NO, now)
@@ -418,7 +440,10 @@ class Lanes:
             self._requests.popleft()
 
     def _spare_lane(self) -> str | None:
-        """Return a lane that this process does not need."""
+        """Return a lane that this process does not need, or None.
+
+        The current lane qualifies only if this process has inherited it and has not used it.
+        """
         current = self.writer.lane
         for lane in self._owned:
             if lane != current:
@@ -445,6 +470,7 @@ class Lanes:
         """
         self._check_ownership()
         me, lanes = self._membership.me, [*self._owned]
+        # The default lane is worth passing on only if this process is writing in it.
         if self.writer.lane == self.writer.last_used_lane == self._default_lane:
             lanes.append(self._default_lane)
         own = [directory_id(me.key)] if has_disk(me.extensions) else []
@@ -454,6 +480,7 @@ class Lanes:
         else:
             acceptors = [*own, *sorted(self._members_by_directory()), *sorted(recent)]
             record = LaneRecord("", tuple(dict.fromkeys(acceptors)), is_spare=False)
+        # With neither a successor nor a data directory as an acceptor, no lane is passed on.
         if record.owner or record.acceptors:
             for lane in lanes:
                 self._hand_off(lane, record)
@@ -476,6 +503,11 @@ class Lanes:
         return True
 
     def _request_confirmation(self, lane: str, acceptor: str, backoff: int, now: int) -> None:
+        """Ask `acceptor` to confirm the claim of `lane`.
+
+        `_on_confirmation` receives the response, or None if there is none. It repeats the request
+        after `backoff` until the acceptor confirms or the claim ends.
+        """
         claim = self._claims.get(lane)
         if claim is None:
             return

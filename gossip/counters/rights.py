@@ -21,6 +21,11 @@ rights it took before the clone was detected.
 A *successor* is a member that has agreed to inherit from a leaving member. In the last two cases
 above, the heir *adopts* the replica without a record in the map. A member's replica ID is in the
 `extensions` of its `Claim`, which is its entry in the member table.
+
+No index lists the counters in which a replica has rights. A process that becomes an heir therefore
+*scans* all values of the store, a *slice* per timer callback. From then on, the store adds each
+bounded counter that a merge changes to `queues.changed_rights`, so that the heir also takes the
+rights that arrive later.
 """
 
 from __future__ import annotations
@@ -73,7 +78,10 @@ class CounterRights:
         self._scan: Iterator[BoundedCounter | None] | None = None
         """The values that the running scan has not visited. None stands for any other type."""
         self._unlisted_prefixes: tuple[bytes, ...] = ()
-        """Where the running scan also takes the rights of replicas without a listed member."""
+        """The key prefixes under which the running scan also takes the rights of *unlisted*
+        replicas, whose member has left or is not in the member table. An empty tuple matches no
+        counter, and the prefix `b""` matches every counter.
+        """
         self.has_handed_off = False
         """Whether this member is leaving, and takes no more rights."""
         self._recipient = ""
@@ -88,7 +96,8 @@ class CounterRights:
 
     def has_counters(self) -> bool:
         """Return True if a bounded counter exists, or if there are too many values to check."""
-        # An expired counter needs an heir too, because an extension may reveal it.
+        # The store hides an expired counter before removing it. Such a counter needs an heir too,
+        # because it becomes visible again if another member has extended its deadline.
         for index, key in enumerate(self._store.hidden.all_keys()):
             if index >= MAX_BLOCKING_SCAN_VALUES or leaf_type(key) is BoundedCounter:
                 return True
@@ -109,7 +118,8 @@ class CounterRights:
         Args:
             successor: The member that has agreed to inherit, if any.
             others: The members that can receive the rights otherwise.
-            previous_replicas: This member's earlier replicas, which it adopts only once ready.
+            previous_replicas: The earlier replicas of this data directory. They are missing from
+                `_adopted` if this member leaves before it is ready.
 
         Returns:
             Whether the successor is now the heir of this replica.
@@ -122,6 +132,8 @@ class CounterRights:
         self._store.queues.disable_changed_rights()
         if successor is None or not self.has_counters():
             return False
+        # The record lasts for the horizon, the time for which the cluster waits for an absent
+        # member.
         ttl = min(self._horizon / SECOND, MAX_TTL_SECONDS)
         # The earlier replicas of this directory get a record too, in case it is not used again.
         adopted = dict.fromkeys(previous_replicas, THIS_DIRECTORY) | self._adopted
@@ -190,11 +202,16 @@ class CounterRights:
             self._work.add("rights")
 
     def _update_inherited(self) -> None:
-        """Find the replicas whose chain of heirs ends at this process."""
+        """Find the replicas whose chain of heirs ends at this process.
+
+        If A names B as its heir, and B later names this process, both A and B are inherited. A
+        new inherited replica starts a scan.
+        """
         predecessors: dict[str, list[str]] = {}
         for replica, heir in self._heirs.items():
             predecessors.setdefault(heir, []).append(replica)
         own = (self._store.replica, *self._adopted)
+        # A replica that has named an heir belongs to that heir, even if this process adopted it.
         pending = [replica for replica in own if replica not in self._heirs]
         inherited: set[str] = set()
         while pending:
@@ -223,6 +240,12 @@ class CounterRights:
             self._scan_slice(now)
 
     def _read_heirs(self) -> None:
+        """Copy the changed map entries to `_heirs`, once this member has caught up with them.
+
+        Suppose that A decrements a counter and then names this process as its heir. If this process
+        took A's rights before the decrement arrived, those rights could be spent twice. An entry
+        therefore stays unread until this member has everything that the entry's writer had seen.
+        """
         readable = [replica for replica in self._unread if self._map.is_caught_up(replica)]
         for replica in readable:
             del self._unread[replica]
@@ -241,8 +264,9 @@ class CounterRights:
         store = self._store
         if store.frozen or not self.is_busy:
             return
-        # The application may be suspended inside a batch, and sorting all keys in a single slice
-        # would take too long.
+        # Skip this slice if the application is suspended inside a batch. The scan also needs the
+        # keys in order, and sorting them all at once would take too long. While many keys are
+        # unsorted, `key_index.advance` uses the slice to sort some of them, and returns True.
         if not store.in_batch and not store.key_index.advance():
             counters = [*islice(self._scan or (), MAX_SCANNED_VALUES_PER_SLICE)]
             is_scanned = len(counters) < MAX_SCANNED_VALUES_PER_SLICE
@@ -265,6 +289,10 @@ class CounterRights:
             self._timers.set("scan", now + SCAN_INTERVAL_NS, self._scan_slice)
 
     def _inherit(self, counter: BoundedCounter) -> None:
+        """Take the rights in `counter` of the inherited replicas, and of any unlisted replicas.
+
+        Unlisted replicas are included only if the counter is under `_unlisted_prefixes`.
+        """
         is_taking_unlisted = counter._prefix.startswith(self._unlisted_prefixes)
         exited = self._unlisted_in(counter) if is_taking_unlisted else ()
         # Both this set and the counter can grow with each restart, so visit the smaller of the two.
@@ -275,7 +303,10 @@ class CounterRights:
             counter.inherit(replica)
 
     def _pass_on(self, counter: BoundedCounter, amount: int) -> None:
-        """Give a full member the rights that an operator's command has taken at this observer."""
+        """Give a full member the rights that an operator's command has taken at this observer.
+
+        An *observer* replicates data, but unlike a *full member*, it neither votes nor takes work.
+        """
         others = self._membership.full_others()
         if amount > 0 and others:
             recipient = min(others, key=lambda other: (other.state, other.name))

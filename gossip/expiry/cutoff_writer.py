@@ -1,9 +1,15 @@
 """Writes the deadline and the cutoffs of a name, and keeps the two consistent.
 
-When the deadline of a name passes, each member hides the writes that it holds and lists them in a
-*cutoff*. The cutoffs up to the time `expired_at`, in milliseconds, apply. They change as follows:
+A *name* identifies a replicated value, and its *deadline* says when the value expires. When the
+deadline passes, each member hides the writes that it holds and lists them in a *cutoff*. The member
+does not remove them yet, because another member may have extended the deadline concurrently.
 
-    publish        This member's cutoff is merged into the replicated one.
+A name can expire repeatedly, so it has one cutoff per deadline. The cutoffs up to the time
+`expired_at`, in milliseconds, *apply*: their writes count as expired on this member. The cutoffs
+change as follows:
+
+    publish        This member's cutoff, which was only in memory (`unpublished`), is merged into
+                   the replicated cutoff.
     before_write   The application writes to the expired name. The cutoff records where the expired
                    writes of this replica end (`resumed`), and becomes *final*: it replaces its
                    deadline, and only the `remaining` deadlines stay.
@@ -12,8 +18,12 @@ When the deadline of a name passes, each member hides the writes that it holds a
 
 A deadline is a write with two times. `STAMP` says when it was made, in nanoseconds, and `PAYLOAD`
 says when it is due, in milliseconds. `remaining` has the concurrent deadlines and cancellations
-that have not expired. `names.refresh` derives the state of a name from the clock and two store
-entries, of which the state keeps copies: `deadlines_leaf` and `cutoffs_leaf`.
+that have not expired.
+
+The store has two *leaves* per name, which are keys with their concurrent writes: one for the
+deadlines and one for the cutoffs. `names.refresh` derives the local state of a name from the clock
+and these leaves, and copies the leaves to `deadlines_leaf` and `cutoffs_leaf`. `names.expired` has
+the state of each name with cutoffs, and `names.upcoming` has the deadlines that have not passed.
 """
 
 from __future__ import annotations
@@ -48,11 +58,16 @@ class CutoffWriter:
             return
         latest, replica = state.cutoffs.get(state.expired_at), self._store.replica
         if latest is None or (latest.is_final and replica in latest.resumed):
+            # No cutoff applies, or an earlier local write has already updated the cutoff.
             return
         # In a batch, `state` does not follow the store, because the batch may be rolled back.
         # If the leaves differ, an earlier write of this batch has already stored the cutoff.
         _, cutoffs_leaf = self._deadlines.leaves(name)
         if state.cutoffs_leaf == cutoffs_leaf:
+            # Suppose that A writes just after the deadline, and that B has a slower clock. B
+            # receives the write before its own clock reaches the deadline, and lists the write in
+            # its cutoff. `resumed` overrides that list with the counter of A's last expired write,
+            # which is 0 if A has no expired write.
             resumed = {replica: expired_writes(state.cutoffs, latest.time).get(replica, 0)}
             self.add(name, latest._replace(resumed=resumed, is_final=True))
 
@@ -61,7 +76,8 @@ class CutoffWriter:
         if name not in self._names.expired:
             written = self._deadlines.set(name, at)
             if at is not None:
-                # Register the deadline directly, which saves a refresh.
+                # Register the deadline directly, which saves a refresh. `watch_name` makes the
+                # store report accesses to the name, so that the name is hidden before a late read.
                 if name not in self._names.upcoming:
                     self._store.watch_name(data_prefix(name), name)
                 self._names.upcoming[name] = written
@@ -78,7 +94,8 @@ class CutoffWriter:
             earliest = (state.expired_at + 1) * MILLISECOND
             if at is not None and 0 < earliest - at <= MIN_CLOCK_STEP_NS:
                 at = earliest
-            # Stamp the write after the expiry, or it would look like an extension made in time.
+            # The last argument makes the write's timestamp later than the expiry. Otherwise, the
+            # write would look like an extension that was made in time.
             self._deadlines.set(name, at, min(state.expired_at * MILLISECOND, MAX_TIMESTAMP))
         if not self._store.in_batch:
             self._names.refresh(name)
@@ -103,6 +120,7 @@ class CutoffWriter:
             or is_superseded(cutoff, state.deadlines_leaf)
         ]
         if mistaken:
+            # This also stores the unpublished cutoffs.
             self._retract(name, mistaken)
         elif state.unpublished:
             self.add(name)
@@ -117,7 +135,8 @@ class CutoffWriter:
             and deadline not in state.remaining
             and self._clock.time_left(deadline) <= 0
         ):
-            # The corrected deadline has passed too, and ends the same writes.
+            # The wrong deadline had expired, and the corrected deadline has passed too (`time_left`
+            # includes the correction). Give the corrected deadline a cutoff with the same writes.
             held = expired_writes(state.cutoffs, state.expired_at)
             state.unpublished.append(Cutoff(self._deadlines.writes(name)[0], held))
         self._names.refresh(name)
@@ -149,6 +168,8 @@ class CutoffWriter:
             return
         deadlines = self._deadlines.writes(name)
         if not deadlines and (final := [cutoff for cutoff in mistaken if cutoff.is_final]):
+            # A final cutoff has removed its deadline from the store, but keeps a copy. Restore the
+            # latest copy, and correct its time if this process had set it with a wrong clock.
             stamp, replica, counter, _ = deadline = final[-1].deadline
             at = max(0, due_at(deadline) + self._clock.correction(deadline))
             deadlines = ((stamp, replica, counter, at // MILLISECOND),)
@@ -159,7 +180,11 @@ class CutoffWriter:
             self._names.refresh(name)
 
     def replace(self, name: str, cutoffs: Cutoffs, deadlines: Entry) -> None:
-        """Replace the cutoffs and the deadlines of `name` atomically."""
+        """Replace the cutoffs and the deadlines of `name` atomically.
+
+        An empty argument removes its leaf. If `deadlines` differs from the stored leaf, only its
+        first write, which is the latest, is written again. That write keeps its timestamp.
+        """
         writes: list[NewWrite] = [self._deadlines.cutoffs_write(name, cutoffs)] if cutoffs else []
         removals = [] if cutoffs else [cutoffs_key(name)]
         if deadlines != self._deadlines.writes(name):

@@ -17,6 +17,12 @@ Each known deadline is in one of two places:
     _overdue   It arrived long after its time, or a marker may be in transit. It waits a fixed time.
     _queues    It waits until its time has certainly passed. The name is then dropped in slices.
 
+`NameExpiry` reports a changed deadline or marker to `on_changed`. `run_pending` then queues the
+deadline, or handles the drop by another member. The timer runs `_check`, which makes the drops.
+
+A deadline has two times. `deadline[STAMP]`, its *timestamp*, says when the deadline was set, and
+`due_at(deadline)` says when the name expires. Markers are compared with the timestamp.
+
 A *slice* is the limited number of keys that one timer callback handles. The store is *frozen* once
 a leaving member has made its last write. Deadlines are in cluster time, and `now` is monotonic.
 
@@ -87,6 +93,7 @@ class MarkedDeadlines(Deadlines):
 
     def new_marker(self, name: str, deadline: Write) -> NewWrite:
         """Return the write that marks `deadline` as expired."""
+        # The timestamp must exceed that of the previous marker, so that members see a new marker.
         stamp = max(deadline[STAMP], min(self.marker(name) + 1, MAX_TIMESTAMP))
         return MARKERS_SECTION + encode_key(name), DELETED, stamp
 
@@ -100,7 +107,9 @@ class LegacyExpiry:
     """Drops names whose deadlines have passed.
 
     Args:
+        expiry: Tells whether a time has certainly passed, even if the local clock is wrong.
         is_behind: Returns whether this member is catching up, and may thus lack an extension.
+        on_expired: Called with each name that this member or another member has dropped.
     """
 
     def __init__(
@@ -149,11 +158,18 @@ class LegacyExpiry:
         self._last_remote_drop = RemoteDrop(0, 0)
 
     def follow_members(self, is_expected: Callable[[str], bool], names: Iterable[str]) -> bool:
-        """Update `is_active`, and return whether it has changed. `names` have deadlines."""
+        """Update `is_active`, and return whether it has changed.
+
+        Args:
+            is_expected: Returns whether the named member counts toward a majority.
+            names: The names that have deadlines. They are queued if `is_active` becomes true.
+        """
         membership = self._membership
         version = membership.version, len(membership.restored_claims)
         if version != self._table_version:
             self._table_version = version
+            # A claim is a member's SWIM record, and `newest` is its newest protocol version. An
+            # absent member is known from a previous run or from joining, but is not in the table.
             claims = (*membership.claims(), *membership.absent())
             self._old_members = tuple(
                 (claim.name, claim.state.running and membership.get(claim.name) is claim)
@@ -192,6 +208,8 @@ class LegacyExpiry:
                 self._update(name, now)
             self._changed.clear()
             self._schedule_check(now, self._time_to_next_deadline())
+        # All markers are handled, so record which writes this member has. The next marker removes
+        # late writes only from among these writes and this member's own writes.
         self._late_writes.take_checkpoint()
 
     def _has_expired_elsewhere(self, name: str) -> bool:
@@ -203,15 +221,19 @@ class LegacyExpiry:
         marker, writes = self._deadlines.marker(name), self._deadlines.writes(name)
         if marker == previous_marker or marker < deadline[STAMP]:
             return False
+        # The marker is new, and belongs either to the known deadline or to a later deadline.
         is_same = marker == deadline[STAMP]
         has_passed = due_at(deadline) <= self._store.clock.current_time() + OVERDUE_THRESHOLD_NS
         if deadline in writes:
             # In a range sync, the marker arrives before the removal of its deadline.
             return is_same and has_passed
-        # A later marker may belong to a concurrent deadline, while this deadline was extended.
+        # The known deadline is gone. A later marker alone does not prove that it has expired: A
+        # may have dropped the name at a concurrent deadline, while B extended the known deadline.
+        # Such a marker counts only if the known deadline has passed, or has no replacement.
         return is_same or has_passed or not writes
 
     def _on_expired_elsewhere(self, name: str, now: int) -> None:
+        """Complete another member's drop: remove the late writes, and the deadline if it stayed."""
         deadline = self._known[name].deadline
         self._last_remote_drop = RemoteDrop(now, due_at(deadline))
         self._on_expired(name)
@@ -324,7 +346,11 @@ class LegacyExpiry:
         return 0
 
     def _take_expired(self, takeover_delay: int, now: int) -> tuple[list[bytes], list[NewWrite]]:
-        """Dequeue a slice of expired names. Return the keys to remove and the markers to write."""
+        """Dequeue a slice of expired names. Return the keys to remove and the markers to write.
+
+        A name counts only once its deadline is `takeover_delay` in the past. That delay leaves the
+        drop to the member with the lowest name, for which the delay is 0.
+        """
         store = self._store
         keys: list[bytes] = []
         markers: list[NewWrite] = []
@@ -385,7 +411,8 @@ class LegacyExpiry:
                 if now >= self._paused_until[proof]:
                     return name
             elif at + takeover_delay + OVERDUE_THRESHOLD_NS < self._store.clock.current_time():
-                # The time is long past but unconfirmed, so this member may be cut off.
+                # The time is long past but unconfirmed, so this member may be cut off. Each check
+                # renews the pause, so a missed extension can arrive after the link has returned.
                 self._paused_until[proof] = now + TAKEOVER_DELAY_NS
         return None
 

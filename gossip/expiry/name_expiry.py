@@ -158,6 +158,7 @@ class NameExpiry:
         self._writer.set_deadline(name, at)
 
     def _before_access(self, name: str) -> None:
+        """Bring the visibility of `name` up to date. The store calls this before it uses `name`."""
         if (batch := self._store.open_batch) is not None:
             # For a batch, a name does not expire between two accesses.
             if name in batch.accessed_names and not batch.is_aborted:
@@ -171,7 +172,10 @@ class NameExpiry:
             self._hidden.advance(data_prefix(name))
 
     def _before_merge(self, name: str) -> None:
-        # After a pause, datagrams precede the timer, and may have writes from after the deadline.
+        """Refresh `name` if necessary. The store calls this before it merges remote writes."""
+        # Suppose that this process is paused past the deadline, and that B writes to the name after
+        # the deadline. On resuming, this process reads B's datagram before its timer fires. It must
+        # create its cutoff now, or the cutoff would include B's new write.
         if self._names.is_stale(name):
             self._names.refresh(name)
             self._changed[name] = True
@@ -189,6 +193,7 @@ class NameExpiry:
         self._changed.setdefault(name, False)
 
     def _on_passed(self, name: str) -> None:
+        """Tell `ExpiryRaces` that `name` has expired, under the current or the legacy rules."""
         if name in self._known_after:
             self._races.on_expired(name, self._known_after.pop(name))
 
@@ -213,9 +218,10 @@ class NameExpiry:
             for name, is_updated in changed.items():
                 if is_updated and (name not in names.expired or names.is_stale(name)):
                     names.refresh(name)
-                # If the disk has a passed deadline and no cutoff, a restart expires all saved
-                # writes of the name. That is correct until an update arrives, so publishing can
-                # wait. If any cutoff is stored, a restart relies on it, so it must be complete.
+                # Publish only if a restart would otherwise expire the wrong writes. If the disk has
+                # a passed deadline and no cutoff, a restart expires all saved writes of the name.
+                # That is correct until an update arrives, so publishing can wait. If the disk has
+                # a cutoff, a restart relies on it, so the cutoff must list all expired writes.
                 if name in names.expired and (is_updated or names.has_stored_cutoffs(name)):
                     self._publish(name)
                 self._schedule(name, now)
@@ -244,6 +250,7 @@ class NameExpiry:
             if name not in self._known_after:
                 self._shared.pacer.add_updates(UPDATES_PER_NAME)
                 self._known_after[name] = store.context.last(store.replica)
+            # `correction` is 0 unless this process set the deadline while its clock was wrong.
             hide_at = min([due_at(write) + self._clock.correction(write) for write in upcoming])
             # `LegacyExpiry` drops the name instead.
             if self._legacy.is_active and hide_at <= store.clock.current_time():
@@ -288,6 +295,7 @@ class NameExpiry:
                 self._hide_slice(now)
                 self._removals.run_slice(now)
             if self._shared.pacer.slices > 1:
+                # The next slice must see the changes that this slice has made.
                 self._maps.run_callbacks()
                 self.run_pending(now)
         self._schedule_check(now)
