@@ -18,6 +18,11 @@ tracked separately:
 A *batch* is an atomic group of writes. A *lane* is the exclusive right to write one part of every
 counter, and passes from one process to the next.
 
+A push of a local write carries a *short context*, which names the writes that the key has lost
+instead of all dots that the sender has seen. `short_contexts` remembers these writes. Its table
+`replaced` has those that local writes have replaced, and an entry is garbage once the local writes
+are stable. The collector also reports the writes that it drops, so that a later push names them.
+
 The node finds out which dots are stable. All work is done in slices, so the node stays responsive.
 """
 
@@ -91,13 +96,16 @@ class GarbageCollector:
             return True
         budget = TRUNCATE_SLICE_DOTS
         for replica, low, high in CausalContext(stable.beyond(log.truncated)).spans():
-            # Only the dots before a replica's first gap can be truncated.
+            # Only the dots before a replica's first gap can be truncated. `seen` returns the last
+            # counter before that gap: for the dots 1, 2 and 5, it returns 2.
             if high <= stable.seen(replica):
                 count = min(high - low + 1, budget)
                 self._collect_updates(self._remove_from_log(replica, low, low + count - 1), stable)
                 budget -= count
                 if not budget:
                     return True
+        # A *baseline* is a shared version vector, and a context stores only the dots beyond it.
+        # Switching to the store's baseline keeps `truncated` small, and does not change its dots.
         if log.truncated.baseline is not context.baseline and stable.baseline is context.baseline:
             log.truncated.use_baseline(context.baseline)
         # Tombstones from a range sync or from disk can be collected once their dots are stable too.
@@ -115,6 +123,7 @@ class GarbageCollector:
         keys = self._log.compacted.stable_keys
         for key in keys[-TRUNCATE_SLICE_DOTS:]:
             self._collect_key(key, stable)
+            # A compacted key is also queued as unlogged, which is needless once the key is gone.
             if key not in self._kernel.entries and key not in self._removals:
                 self._queues.unlogged_keys.pop(key, None)
         del keys[-TRUNCATE_SLICE_DOTS:]
@@ -144,6 +153,7 @@ class GarbageCollector:
         """Evict a slice of the oldest dots in the longest log. Return whether there were any."""
         kernel, log = self._kernel, self._log
         logged = kernel.context.beyond(log.truncated)
+        # As in `truncate`, only the dots before a replica's first gap can leave the log.
         spans = [
             (name, low, high) for name, low, high in logged if high <= kernel.context.seen(name)
         ]
@@ -153,7 +163,10 @@ class GarbageCollector:
         high = min(high, low + min(max_dots, TRUNCATE_SLICE_DOTS) - 1)
         keys = map(log.keys[replica].__getitem__, range(low, high + 1))
         if log.batches and any(map(log.batches.__contains__, keys)):
-            # The keys of these batches are about to be forgotten, so every message must list them.
+            # A message lists the batches that changed its keys, so that no receiver sees part of a
+            # batch. The log is about to forget the keys of these batches, so `learn` makes every
+            # message list them. A span of one dot stands for all dots of the replica up to that
+            # dot, which is `high`, or the end of the batch that contains `high`.
             last = log.batches.end_of(replica, high)
             log.batches.learn([(replica, last, last)])
         log.evicted.dots.add_span(replica, low, high)
@@ -194,6 +207,7 @@ class GarbageCollector:
             self._on_dropped(key, self._removals.pop(key))
         entry = kernel.entries.get(key)
         if not entry:
+            # If the key was a counter's tombstone, it no longer waits for the owner of its lane.
             if kernel.lanes is not None and kernel.lanes.tombstones:
                 kernel.lanes.on_key_removed(key)
         elif type(entry[0][PAYLOAD]) in TOMBSTONE_TYPES and not kernel.is_visible(key):
@@ -215,7 +229,14 @@ class GarbageCollector:
     def drop_expired(
         self, key: bytes, include_unstable: bool, confirmed_ns: int, exempt: CausalContext
     ) -> bool:
-        """Drop the expired writes of `key`, as `Store.drop_expired` describes."""
+        """Drop the writes of `key` whose TTL has ended, and return whether all were dropped.
+
+        Args:
+            key: The key to clean up.
+            include_unstable: Also drop writes that some replica may not have seen.
+            confirmed_ns: A time that has certainly passed. Writes that expire later are kept.
+            exempt: The dots of writes that must be kept regardless.
+        """
         entry = self._kernel.entries.get(key, ())
         expired = [write for write in entry if type(write[PAYLOAD]) is Expired]
         dropped = [
@@ -231,15 +252,20 @@ class GarbageCollector:
                 self._kernel.entries[key] = remaining
             else:
                 del self._kernel.entries[key]
+            # The dropped writes may have kept a stable tombstone from being collected.
             self._collect_key(key, self.declared_stable)
             if key not in self._kernel.entries:
+                # If the key was never hashed, it has no hash to update.
                 self._hashes.discard(key)
             elif not self._kernel.is_visible(key):
+                # Garbage remains, and its dots may have left the log. Try the key again later.
                 self._queues.unlogged_keys[key] = None
             if key.startswith(INTERNAL_KEY_PREFIX):
+                # The key belongs to the node's own data, whose changes its components observe.
                 self._queues.changed_internal_keys[key] = None
         if len(dropped) < len(expired):
             return False
+        # `expiries.hidden` lists the keys that have expired writes, and this key has none left.
         self._kernel.expiries.hidden.pop(key, None)
         return True
 

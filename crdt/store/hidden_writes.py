@@ -59,13 +59,17 @@ class HiddenName:
     """The hidden writes of one name."""
 
     bounds: Bounds
+    """Covers the writes to hide. Empty bounds reveal all writes, and the name is then forgotten."""
     keys: dict[bytes, None] = field(default_factory=dict)
     """The keys that have hidden writes."""
     pending: list[bytes] = field(default_factory=list)
     """The keys to which `bounds` has not been applied yet."""
     replaced_parts: dict[bytes, Entry] = field(default_factory=dict)
-    """The covered writes of the counter parts that a merge has changed. The later versions of a
-    part include the expired totals, so they stay hidden until these totals are reset.
+    """The covered writes of the counter parts that a merge has changed.
+
+    Suppose that B's part has the total 5 at the deadline, and that A then merges B's total 6. The
+    bounds do not cover the new write, but its total includes the expired 5. A therefore keeps the
+    old write here, and hides the part until `take_removal` has reset the 5. The part then reads 1.
     """
 
 
@@ -85,7 +89,8 @@ class HiddenWrites:
     """The hidden writes of a store. Names are identified by their key prefix.
 
     Args:
-        place: Stores the shown and the hidden writes of a key.
+        place: Takes a key, its shown writes and its hidden writes. It puts the shown writes into
+            `Store.entries`, and the hidden writes into `Store.removals`.
     """
 
     def __init__(self, kernel: Kernel, place: Callable[[bytes, Entry, Entry], None]) -> None:
@@ -181,6 +186,7 @@ class HiddenWrites:
         """Hide the writes of `key` that the name's bounds cover, and show its other writes."""
         kernel = self._kernel
         live, kind = kernel.live_writes(key), kernel.schema.leaf_type(key)
+        # `live` includes the hidden writes. A tombstone has no value, so it is never hidden.
         hidden = self._covered(name, key, name.bounds) if live and kind.is_visible(live) else ()
         shown = live
         if hidden:

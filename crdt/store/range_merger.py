@@ -2,14 +2,30 @@
 
 A replica that cannot catch up from a peer's log goes through the whole key space, and merges each
 range whose hash differs from the peer's. The replica may adopt the peer's causal context only after
-the last range. Until then, each merged key gets the peer's context as its *extra context*, and the
-removal of the writes that the peer no longer has is deferred (`core/range_sync.py` explains why).
+the last range. Until then, two rules apply:
+
+* A key that receives a new write gets the peer's context as its *extra context*: the dots that
+  count as seen for this key alone. The extra context is sent and saved with the key.
+* In any other key, the removal of the writes that the peer no longer has is deferred to the end.
+  Suppose that A dropped such a write at once, and that the peer then failed. A and a third replica
+  would have equal contexts but different states, and comparing contexts would never reveal that.
+
+The peer keeps accepting writes, so its context grows during the sync. `fragment.known` is the
+peer's context for one range. `progress.known`, also called `synced`, is the intersection of these
+contexts over all completed ranges. Only this intersection holds for every key, so it is the context
+that the replica adopts at the end.
+
+A *leaf* is a key with its writes. A store keeps each recent removal in the leaf, as a write with
+the payload `REMOVED`. The writes of an expired value are *hidden* from readers, but still merge.
 
 There are two special cases. A *newcomer* has almost no keys, so it skips hashing and adopts whole
 ranges. A *repair* runs between replicas that have equal contexts but different leaves, which only
 corruption or a bug can cause.
 
-Each merge is computed on a *draft* of the kernel, whose `_plan` is then applied atomically.
+The *kernel* is the store's CRDT state. Each merge is computed on a *draft* of the kernel, whose
+`_plan` is then applied atomically. `draft._record_dots(key, spans)` marks a key as changed, so that
+it is hashed, saved and announced, and adds the dots in `spans` to the log. `spans` is usually empty
+here, because the dots of the adopted context are not logged.
 """
 
 from __future__ import annotations
@@ -51,7 +67,9 @@ class RangeMerger:
         self.progress: RangeSyncProgress | None = None
         """The progress of the current or required range sync, or None if there is none."""
         self._deferred_keys: dict[bytes, dict[Dot, None]] = {}
-        """The keys to revisit when the sync finishes, each with the writes to remove then."""
+        """The keys to revisit when the sync finishes, each with the writes to remove then. A key
+        without such writes is listed because it has dots that the adopted context may lack.
+        """
         self.newcomer_keys: SortedSet[bytes] | None = None
         """On a newcomer, the few keys that it had state for before the sync delivered them. With
         this set, the sync does not need to hash or sort the store.
@@ -132,6 +150,7 @@ class RangeMerger:
                 fragment.entries, RangeContext(fragment.known)
             )
             self.unsaved_ranges.append(fragment)
+            # Mark all keys as changed, as `_record_dots(key, [])` does for one key.
             draft._plan.new_dots = dict.fromkeys(fragment.entries, [])  # noqa: RUF024  # never mutated
         else:
             self._join_keys(draft, local_keys, fragment, progress.known)
@@ -151,16 +170,20 @@ class RangeMerger:
             if is_same and self._hashes.is_described_by_hash(key):
                 # Most leaves in a range are identical on both sides.
                 continue
+            # `beyond` is the peer's extra context for this key.
             local, beyond = kernel.writes_of(key), key_context.beyond
             self._defer_key(key, local + entry, synced)
             if is_seen(entry, kernel.context):
-                # The peer has no new write, but it may have removed local writes.
+                # The peer has no new write, but it may have removed local writes. Only the adopted
+                # context will record these removals, so they wait for the end of the sync.
                 known = union(synced, beyond) if beyond else synced
                 self._schedule_removals(key, local, entry, known)
                 if beyond and draft._add_extra_context(key, beyond):
                     draft._record_dots(key, [])
             elif draft._join_leaf(key, entry, key_context, fragment.known):
-                # Share one context object among all keys that do not need their own.
+                # The peer has a new write, so the leaf was joined at once. Otherwise the writes
+                # that the new write has replaced would appear to be concurrent with it. The extra
+                # context records that they are gone. Keys without `beyond` share one object.
                 draft._add_extra_context(
                     key, union(fragment.known, beyond) if beyond else fragment.known
                 )
@@ -170,7 +193,7 @@ class RangeMerger:
         """Return whether a range without local keys can be adopted unchanged.
 
         This requires that each key has exactly one live write, that this replica has seen none of
-        the writes, and that `known` covers all of them.
+        the writes, and that `known`, the context to adopt at the end, covers all of them.
         """
         # The keys can already exist if the same range is delivered twice.
         existing_keys = self._kernel.entries.keys()
@@ -238,13 +261,19 @@ class RangeMerger:
     def _defer_key(self, key: bytes, entry: Entry, known: CausalContext) -> None:
         """Defer `key` if it has writes that neither our context nor `known` covers.
 
-        This happens because the peer keeps accepting writes during the sync.
+        The peer has accepted such writes during the sync. `known` is the context to adopt, so
+        `_finish_if_complete` must add their dots individually.
         """
         if not is_seen(entry, self._kernel.context, known):
             self._deferred_keys.setdefault(key, {})
 
     def check_late_writes(self, fragment: Fragment) -> None:
-        """Keep a delayed message from resurrecting writes in ranges that are already done."""
+        """Keep a delayed message from resurrecting writes in ranges that are already done.
+
+        The store calls this before it merges `fragment`. If the peer has seen a write that a
+        completed range lacks, the peer has removed the write. The local context may not show this
+        yet, so the merge can accept the write, which must then be removed at the end of the sync.
+        """
         progress = self.progress
         if progress is not None and progress.known is not None and not progress.repairs:
             for key, entry in fragment.entries.items():
@@ -259,11 +288,14 @@ class RangeMerger:
             return
         draft = self._kernel._draft()
         context = draft.context
+        # The keys of the adopted dots are unknown, so these dots count as truncated from the log.
         draft._plan.truncated = CausalContext(progress.known.beyond(context))
         context.merge(progress.known)
         for key, removed_dots in self._deferred_keys.items():
             entry = self._kernel.writes_of(key)
             remaining = tuple(write for write in entry if dot_of(write) not in removed_dots)
+            # The filter modifies the context: `add` inserts the dot of each remaining write, and
+            # returns whether it was new. The key of these dots is known, so they are logged.
             new_dots = [
                 (replica, counter, counter)
                 for _, replica, counter, _ in remaining

@@ -129,6 +129,9 @@ class StoreRecords:
         self.has_truncated = False
         """Whether the store's set of truncated dots has changed since the last save."""
         self._log = SavedLog()
+        """The log as it is on the disk, with its pending records. In memory, `store.log` has the
+        log entries, and `store.update_log` has the truncated and the evicted dots.
+        """
         self._to_delete: list[Span] = []
         """Dots that were truncated from the log and whose records must be deleted."""
         self._unsaved_batches: dict[bytes, bytes | None] = {}
@@ -137,7 +140,7 @@ class StoreRecords:
         """The contexts of the range records on disk, by record key."""
         self._saved_baseline = NO_BASELINE
         self._omitted = CausalContext()
-        """The dots that are in the store's log, but are saved as evicted."""
+        """The dots that are in the store's log, but that `_omit_overwrites` saves as evicted."""
         self._has_evicted_record = False
         self._possibly_saved: set[bytes] | None = None
         """Includes every key that has a record. Only `coalesce` sets it, until the next save."""
@@ -181,7 +184,8 @@ class StoreRecords:
             keys = filterfalse(gone.__contains__, keys)
         elif len(store.queues.unsaved) > len(store.entries) + MAX_EXTRA_UNSAVED_KEYS:
             self._possibly_saved = set(keys).union(*tables)
-        # The records of the unsaved dots are built from the log.
+        # `unsaved` maps each changed key to its new dots. Keep only the keys, because the records
+        # of the dots are built from the log.
         store.queues.unsaved = {key: [] for key in keys}
         self._to_delete = [*CausalContext(self._to_delete).spans()]
 
@@ -292,12 +296,15 @@ class StoreRecords:
         """Return the changes to the log records. Safe to repeat until `discard` is called."""
         store, log = self._store, self._log
         log.truncate(self._to_delete)
+        # A leaf record implies the log entry of its write. If the write has been replaced, that
+        # entry now needs a record of its own.
         log.record_replaced(store.queues.unsaved, store.entries)
         unlogged = (
             union(store.update_log.truncated, self._omitted)
             if self._omitted
             else store.update_log.truncated
         )
+        # Add the entries of the dots that are new since the last save, except for `unlogged`.
         log.extend(store.log, store.entries, store.context, unlogged)
         if store.range_merger.progress is not None and store.extra_contexts:
             # If any record were missing, release 0.4.0 would also log the writes of the unfinished

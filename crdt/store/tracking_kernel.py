@@ -117,7 +117,9 @@ class TrackingKernel(Kernel):
         self.hidden = HiddenWrites(self, self._place_writes)
         """Decides which writes to hide, because the deadline of their name has passed."""
         self.short_contexts = ShortContexts(self.replica)
-        """Remembers what each local write has replaced, so that its push can be small."""
+        """Remembers the writes that each key has lost to a local write or to garbage collection. A
+        push can then carry a *short context*, which names these writes instead of all seen dots.
+        """
 
         # The setup methods of `Store` describe and change these settings and callbacks.
         self.limits: WriteLimits | None = None
@@ -198,12 +200,14 @@ class TrackingKernel(Kernel):
         if change.is_local:
             self._record_local_dots(change, change.removed_keys)
         elif self.timed_names:
-            # A deadline may have just passed. Expire the old writes first, so that the merged
-            # writes are not mistaken for old writes.
+            # A deadline may have just passed. The node's callback `_before_merge` then decides
+            # which writes have expired, before the merged writes can be mistaken for old writes.
             for prefix in dict.fromkeys(map(first_component, change.new_dots)):
                 if prefix in self.timed_names:
                     self._before_merge(self.timed_names[prefix])
             if self.hidden.names:
+                # The merge may replace an expired counter total of 5 with a later total of 6.
+                # `hidden` remembers the 5, so that exactly this amount can be reset later.
                 self.hidden.before_merge(change.new_dots)
         super()._commit(change)
 
@@ -307,12 +311,20 @@ class TrackingKernel(Kernel):
         This is the hot path. In the common case it performs the steps of `_apply` and `_notify`
         inline, which is three times faster than building a `Change`. A test compares both paths.
 
+        From the result, the caller can build the write's *delta*: a small CRDT with only this
+        write. The delta's context must cover the writes that it replaces, and has three sources:
+
+        * `base` is a snapshot of the context. All writes between two merges share the snapshot,
+          which avoids a copy for each write.
+        * `counter` adds the local dots since the snapshot, up to the dot of this write.
+        * `replaced` adds the dots of the replaced writes, which `base` may lack. `base` omits the
+          *baseline*, a version vector of old dots that the members share, because a delta would
+          otherwise list every replica that has ever written. Without a baseline, `replaced` may
+          be empty.
+
         Returns:
-            The key's new writes, the dot's counter, the previous context and the replaced writes.
-            From these, the caller can build the write's *delta*: a small CRDT with only this write.
+            The key's new writes, `counter`, `base` and `replaced`.
         """
-        # `base` is that previous context. It is a snapshot from the latest merge, to which the
-        # delta adds the local dots up to its own. If it is None, the fast path is disabled.
         base, replica = self._base_context or self._renew_base_context(), self.replica
         log = self.log.get(replica)
         # The fast path handles only an accepted write to a key that has no state besides its leaf.
@@ -334,8 +346,6 @@ class TrackingKernel(Kernel):
             if writer != replica:
                 self.short_contexts.before_write(key, previous)
                 break
-        # A delta replaces the writes whose dots are in `base`. If the members share a *baseline* of
-        # old dots, `base` omits those dots, so the delta must list the replaced writes itself.
         replaced = previous if self.context._baseline is not NO_BASELINE else ()
         if self.open_batch is not None:
             self._check_writable()
@@ -379,10 +389,7 @@ class TrackingKernel(Kernel):
         return entry, counter, base, replaced
 
     def _renew_base_context(self) -> BaseContext | None:
-        """Return a new snapshot of the context, or None if `write` cannot use its fast path.
-
-        A delta needs the context at the time of its write. To avoid a copy for each write, all
-        writes between two merges share this snapshot, and add only their own counter.
+        """Return a new `base` for `write`, or None if `write` cannot use its fast path.
 
         The fast path increments `last_counter` unchecked, so that counter must be current and far
         from overflow. It also skips `newcomer_keys`, which a new member's range sync relies on.
@@ -399,10 +406,20 @@ class TrackingKernel(Kernel):
     # Batches. The `with` block writes to the tables directly, so that it can read its own writes.
     # At its end, the writes are rolled back, and their net effect is applied as a single change.
     #
-    # A batch is *aborted* if it is rolled back earlier, and its block then fails. A batch is
-    # *abandoned* if an interrupt has skipped the exit of the `with` statement. The store notices
-    # this when the block's frame is freed, or when a threaded node sets `Block.has_exited` after
-    # the block. The next user of the store then closes the batch.
+    #     running ---- abort_open_batch ----> aborted ---- _close_batch ----> closed
+    #        |                                                                  ^
+    #        +------------------------- _close_batch ---------------------------+
+    #
+    #     running   The batch is `open_batch`, and its writes are in the tables.
+    #     aborted   The node needed the store while the block was waiting, and rolled the writes
+    #               back. The batch is still `open_batch`, so all local writes fail, as does the
+    #               block at its end.
+    #     closed    The writes are rolled back, `open_batch` is None, and writes are accepted again.
+    #
+    # Normally the exit of the `with` statement closes the batch. If an interrupt skips the exit,
+    # the running or aborted batch is *abandoned*, and the next user of the store closes it. The
+    # store detects this in two ways: the `BlockToken` is freed with the frame of `run_batch`, or a
+    # threaded node sets `Block.has_exited` after the block.
 
     @contextmanager
     def run_batch(self, block: Block) -> Iterator[None]:
@@ -557,9 +574,10 @@ class TrackingKernel(Kernel):
         self, key: bytes, remote: Entry, key_context: KeyContext, known: CausalContext
     ) -> bool:
         if not remote:
-            # The sender has removed the key and dropped the removal, so only the dots of removed
-            # writes arrive. A third member may still have those writes. If this member writes the
-            # key again, its push must therefore name these dots.
+            # The sender has removed the key and garbage-collected the removal, so only the dots of
+            # removed writes arrive. A third member may still have those writes. If this member
+            # writes the key again, the short context of its push must name these dots. They are
+            # therefore recorded as if this member had collected the writes itself.
             dead_dots = key_context.covered
             latest = {replica: last for replica, _, last in dead_dots}
             self.short_contexts.on_collected(key, latest.items())
@@ -578,6 +596,9 @@ class TrackingKernel(Kernel):
         super()._set_writes(key, entry)
 
     def _drop_extra(self, key: bytes) -> None:
+        """Forget the extra context of `key`, because `context` has caught up."""
         super()._drop_extra(key)
+        # `hashes.invisible` has the keys with state that readers do not see. If the extra context
+        # was the key's only state, hashing the key again removes it from that set.
         if key in self.hashes.invisible:
             self.hashes.changed[key] = None
