@@ -8,6 +8,13 @@ When a probe of such a member times out, a path trial sends join requests to bot
 the source address responds, all datagrams for the member go there. The member is notified, so that
 it can correct its address or warn its operator. The trial is repeated with exponential backoff, and
 the pauses eventually let a stale entry expire.
+
+The request to the advertised address is the *test*, and the request to the source address is the
+*control*. The response to either is a `Table` message with the request's ID. `PathTrials` calls
+`_send_attempt` on a timer, and `_on_outcome` at the end. The outcome is `WORKING` once a test is
+answered, `BROKEN` if most controls but no tests are answered, and otherwise `UNKNOWN`.
+
+A *claim* is a member's entry in the member table. Its *epoch* rises with every restart.
 """
 
 from __future__ import annotations
@@ -81,6 +88,7 @@ class FallbackPaths:
 
     def on_source(self, member: Claim, source: Address) -> None:
         """Record that a datagram of `member` came from `source`, not its advertised address."""
+        # A trial needs encrypted responses, and so the X25519 key that claims of release 0.2 lack.
         if public_key(member.extensions):
             self.sources[member.name] = member, source
             if member.state is not ALIVE:
@@ -152,6 +160,7 @@ class FallbackPaths:
     def _send_join(self, name: str, address: Address, request_id: int) -> None:
         join = encode_join(encode_claim(self._membership.me), request_id)
         datagram = self._outbox.send_join(Recipient(address, name), join)
+        # Replace the effect that the outbox has just appended, so that `paths` cannot redirect it.
         self._outbox.effects[-1] = DirectTransmit(datagram, address)
 
     def _on_outcome(self, trial: Trial, outcome: Outcome, now: int) -> None:
@@ -161,6 +170,7 @@ class FallbackPaths:
             self._add(member, source, now)
         elif outcome is Outcome.WORKING:
             self._remove(name)
+            # While this timer runs, `start_trials` starts no further trial with the member.
             self._timers.set(("verified", name), now + MIN_RECHECK_INTERVAL_NS, lambda _: None)
         elif not trial.control_responses:
             # Neither address has responded, so the source address is of no use either.
