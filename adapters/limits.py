@@ -6,6 +6,16 @@
 Once this module has been imported, the literal URI `"coterie://"` works too, and so does
 `"async+coterie://"` for the strategies of `limits.aio`. The `EXACT` storage never exceeds a limit,
 and contacts other members when it needs more quota.
+
+The counts are kept by a node, which runs in this process or in a *host agent*: a background process
+that the workers of a host share. `run` calls an operation on that node by name. If the agent exits
+during a call, `run` repeats the call unless `may_retry` is false, as it is for calls that count
+hits. Most operations take a key, followed by its rate and its window length in seconds:
+
+    limits.count         adds hits to a fixed window, and returns the total; 0 hits only reads it
+    limits.hit_sliding   adds hits to a sliding window if they fit, and returns whether they did
+    limits.hit_exact     consumes quota, and returns the count and the reset time; 0 hits only reads
+    limits.window        returns the count, the count of the previous window, and the reset time
 """
 
 from __future__ import annotations

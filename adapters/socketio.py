@@ -4,6 +4,11 @@
 
 Messages are broadcasts on the node that the adapters share, so each process receives the messages
 of another process in order and at most once. They are encoded as JSON, and never unpickled.
+
+python-socketio calls `_publish` to send a message. Its `initialize` starts a background task that
+reads the incoming messages from `_listen`. Both methods use a `_Transport`, whose inbox the node's
+thread fills. Each broadcast is `[sender, "message", data]`. A large message is split into "part"
+broadcasts, which the receiver reassembles.
 """
 
 from __future__ import annotations
@@ -51,6 +56,7 @@ class _Transport:
         self.on_arrival: Callable[[], object] = lambda: None
         """Called in the node's thread after a message was added to `inbox`."""
         self.listener: object = None
+        """The subscription, which lasts as long as it is referenced. None before `subscribe`."""
         self._topic = f"socketio {channel}"
         self._sender = sender
         self._lock = RLock()
@@ -215,6 +221,8 @@ class CoterieManager(_CoterieMixin, PubSubManager):
                 self.initialize()
             transport.send(encoded)
 
+        # `send` can block, which a caller on an event loop or with the node's lock must not do. The
+        # messages of such a caller go to a background thread, and later messages wait behind them.
         if may_block():
             transport.wait_for_deferred()
             send()

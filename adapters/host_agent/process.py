@@ -73,7 +73,11 @@ DELETED_FILES_SECONDS = 5.0
 
 
 def main(fields: Sequence[Any], is_successor: bool, snapshot_descriptor: int | None = None) -> None:
-    """Run an agent with the `Launch` record `fields`, and report its start on standard output."""
+    """Run an agent with the `Launch` record `fields`, and report its start on standard output.
+
+    `is_successor` is true if the process was started by the agent that it replaces, and not by a
+    worker. `snapshot_descriptor` is an open file with the data of that agent, if it sends any.
+    """
     # The parent exits, so that the worker need not reap the agent.
     if os.fork():
         os._exit(0)
@@ -124,8 +128,10 @@ class Agent:
     def __init__(self, launch: Launch) -> None:
         self._launch = launch
         config: Config = pickle.loads(launch.pickled_config)  # noqa: S301
-        # The first worker may be a management command that runs as an observer. With `handover`,
-        # the agent would hold all requests while it waits for a successor that cannot start yet.
+        # The first worker may be a management command that runs as an *observer*, a member that
+        # uses no data directory and takes no work. The agent must be a full member regardless.
+        # `handover` makes a leaving node wait until another member has its data. The agent would
+        # then hold all requests while it waits for a successor that cannot start yet.
         self._config = replace(config, observer=False, handover=0)
         self._application = str(config.application)
         self._worker_locks = files.WorkerLocks(self._application)
@@ -145,7 +151,11 @@ class Agent:
     # Starting.
 
     def start(self, snapshot: BinaryIO | None, *, is_successor: bool = False) -> bool:
-        """Start the server and the node, and merge `snapshot`. Return False if an agent runs."""
+        """Start the server and the node, and merge `snapshot`. Return False if an agent runs.
+
+        The server listens at once, but *holds* the requests until `resume`: it neither applies nor
+        rejects them.
+        """
         lock = files.MirroredLock(self._application, files.AGENT_LOCK)
         self._exclusion.callback(lock.release)
         if not self._claim_abstract_name() or not lock.acquire():
@@ -156,7 +166,8 @@ class Agent:
         try:
             self._start_node(snapshot)
         except Exception as error:
-            # The predecessor resumes, and serves the workers that are waiting.
+            # The waiting workers normally receive the error. If a successor fails, they reconnect
+            # instead, because the predecessor resumes and serves them.
             self._stop(None if is_successor else error)
             raise
         self._server.resume()
@@ -189,9 +200,12 @@ class Agent:
         # The agent runs no application code, so `node.owner` must never assign work to it.
         internal_api.own_no_keys(node)
         _start_after_root(node)
+        # The workers' operations run on the node that is passed to `use`.
         use(node)
         if snapshot is not None:
             internal_api.load_snapshot(node, snapshot)
+        # `attach` serves the node's HTTP API. A failed import is an error only if the settings ask
+        # for an HTTP listener.
         try:
             from coterie.agent import attach
         except ImportError:
@@ -204,11 +218,16 @@ class Agent:
 
     def run(self) -> None:
         """Serve the workers until they are gone, the node fails, or a successor has started."""
+        # These are the last times at which the agent had a worker, and at which no other agent had
+        # taken over its files.
         needed_at = in_charge_at = monotonic()
         linger = _linger_seconds(self._launch.data_dir)
         while self._node.phase == "running":
             now = monotonic()
-            # A worker locks its file before it sends its record, so the records are read first.
+            # Both sets hold fingerprints. `announced` is from the `Launch` records received, and
+            # `workers` is from the running workers, which hold a file lock or a connection. A
+            # worker locks its file before it sends its record. Reading the records first thus
+            # ensures that only the records of exited workers are deleted.
             announced = {*self._server.launches}
             workers = self._worker_locks.fingerprints() | self._server.fingerprints()
             for fingerprint in announced - workers:
@@ -233,7 +252,11 @@ class Agent:
         self._stop()
 
     def _choose_successor(self, workers: set[str], now: float) -> Launch | None:
-        """Return the agent to start for the fingerprints `workers`, or None to keep this agent."""
+        """Return the agent to start for the fingerprints `workers`, or None to keep this agent.
+
+        If no worker has this agent's fingerprint, the newest fingerprint of a running worker wins.
+        A fingerprint whose agent has recently failed to start is skipped.
+        """
         if self._terminated_at is not None:
             if now < self._terminated_at + TERMINATION_GRACE_SECONDS:
                 return None
@@ -272,6 +295,8 @@ class Agent:
                 successor.run(snapshot, is_successor=True)
             except Exception as error:  # noqa: BLE001  # the successor may report any error
                 self._postpone(successor, error, paused_at)
+                # A node with a data directory reloads its data from there. `start` returns False if
+                # another agent has started in the meantime, and this agent then exits.
                 has_resumed = self.start(snapshot if self._launch.data_dir is None else None)
                 return not has_resumed
             return True
@@ -286,7 +311,11 @@ class Agent:
         )
 
     def _stop(self, start_error: Exception | None = None) -> None:
-        """Leave the cluster while the paused server holds the requests, and then close it."""
+        """Leave the cluster while the paused server holds the requests, and then close the server.
+
+        The workers send their held requests to the next agent. If `start_error` is given, the
+        workers with this agent's fingerprint raise that error instead.
+        """
         # A node that has failed has logged its error.
         with suppress(NodeError):
             self._node.close()

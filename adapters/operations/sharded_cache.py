@@ -3,6 +3,11 @@
 Each value is stored on a few processes, and the number of values is unlimited. `add`, `replace`,
 `touch` and `increase` run at the key's first reachable replica, so they are atomic among threads
 and processes while membership is stable.
+
+A starting node has *caught up* once it has joined the cluster and received the data that is not
+sharded. Until then, it may not know which members store a key. `get` reports a key that it cannot
+reach as a miss. `find` is used for sessions, where a false miss would log the user out, so it waits
+or raises instead. The map raises `CopiesUnreachable` if no replica of a key responds.
 """
 
 from __future__ import annotations
@@ -23,7 +28,7 @@ from coterie.node.threaded.blocking import BlockingShardedMap, apply_atomically
 
 
 class ShardedCache:
-    """The operations of `ReplicatedCache`, implemented on a sharded map."""
+    """A cache on a sharded map, with the same operations as the unsharded `ReplicatedCache`."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -52,7 +57,7 @@ class ShardedCache:
             InitialDataMissing: The node is starting, and cannot locate the key yet.
         """
         if not self._has_caught_up and not _is_too_long(key):
-            # A replica from the node's disk may have the key.
+            # Try once without waiting, because a replica from the node's disk may have the key.
             with suppress(CopiesUnreachable):
                 if (found := self._node.sharded(self._name).get(key, timeout=0)) is not None:
                     return found
@@ -62,10 +67,13 @@ class ShardedCache:
         return None if _is_too_long(key) else retry_while_starting(partial(self._find, key))
 
     def _find(self, key: str) -> Any:
+        """Make one attempt for `find`, which retries on an `InitialDataMissing` with `may_wait`."""
         try:
             return self._map.get(key)
         except CopiesUnreachable:
-            # The member with the replica may be starting too.
+            # The key may still turn up in two cases. If this node has started only recently, the
+            # member with the replica may be starting too. If this node is recovering shards, the
+            # replica may be in the data directory of a stopped process on this host.
             may_wait = internal_api.may_wait_for_start(self._node)
             if may_wait or internal_api.is_recovering_shards(self._node):
                 reason = "no replica responded"
@@ -83,6 +91,7 @@ class ShardedCache:
 
     def ttl(self, key: str) -> float | None:
         """Return the remaining lifetime of `key`: 0 if it is missing, and None if it has no TTL."""
+        # `get` stores the remaining seconds in this dictionary if the entry has a TTL.
         lifetimes: dict[Key, float] = {}
         if _is_too_long(key) or self._map.get(key, ends=lifetimes) is None:
             return 0

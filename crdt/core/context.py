@@ -214,6 +214,9 @@ class CausalContext:
         X contains the dots that are missing from `base`, and also the dots of `base` that lie
         between them. This keeps X short even if `base` has many gaps. The result depends only on
         `base` and on the union.
+
+        For example, if this set has a replica's dots 1-6 and `base` has 1-2 and 4-5, then X is the
+        single range 3-6. In contrast, `beyond` yields the exact difference, which is 3 and 6.
         """
         ahead = CausalContext()
         for replica, low, high in self._spans_beyond(base._baseline):
@@ -259,6 +262,8 @@ class CausalContext:
             return other.copy()
         if other.covers(self):
             return self.copy()
+        # The intersection of A and B is A - (A - B). A shared baseline is part of the result, so it
+        # can be left out of the computation.
         if self._baseline is other._baseline:
             left, right = self.without_baseline(), other.without_baseline()
             return CausalContext(left.beyond(CausalContext(left.beyond(right))), self._baseline)
@@ -282,7 +287,11 @@ class CausalContext:
         return self._spans_beyond(NO_BASELINE)
 
     def _spans_beyond(self, baseline: Baseline) -> Iterator[Span]:
-        """Return the spans that extend `baseline` to this set, which must cover `baseline`."""
+        """Return spans of this set that include all of its dots beyond `baseline`.
+
+        Unlike `beyond`, this method does not trim the spans, so they may overlap `baseline`. If the
+        set has a replica's dots 1-7 and `baseline` has 1-5, the span is 1-7.
+        """
         if not self._early and self._baseline is NO_BASELINE:
             vector = self._vector
             return ((replica, 1, vector[replica]) for replica in sorted(vector))
@@ -313,7 +322,7 @@ class CausalContext:
         return len(known) + sum(replica not in known for replica in self._vector)
 
     def beyond_baseline(self) -> Iterator[Span]:
-        """Return an iterator over the spans that extend the baseline to this set."""
+        """Return the spans that extend the baseline to this set. They may overlap the baseline."""
         return self._spans_beyond(self._baseline)
 
     def as_baseline(self) -> Baseline:
@@ -404,7 +413,11 @@ def _insert(ranges: list[tuple[int, int]], low: int, high: int) -> bool:
 
 
 ALIAS_SEPARATOR = "@only-"
-"""Marks the aliases under which a selective restore adds the writes of a replica."""
+"""Separates a replica's ID from the rest of an *alias*, which is a second ID for that replica.
+
+A selective restore merges only some values of a backup. If it adopted the backup's context, the
+writes to all other values would count as removed, so it adds the restored writes under aliases.
+"""
 
 
 def original_replica(replica: str) -> str:

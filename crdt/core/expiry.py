@@ -119,6 +119,10 @@ def non_expiring(entry: Entry) -> Entry:
 def _can_hide_together(entry: Entry, deadlines: list[int]) -> bool:
     """Return whether readers see no change before the last of the concurrent writes expires.
 
+    Suppose that A and B put the same map key concurrently, and that A's write is greater. If A's
+    write expires last, readers never see B's write, so one deadline serves both writes. If A's
+    write expires first, readers must then see B's write, so each write needs its own deadline.
+
     `deadlines` has the expiry times of the writes in `entry` that are not hidden, in order.
     """
     if len(deadlines) < len(entry) or max(deadlines) - min(deadlines) > MAX_HIDING_DELAY_UNITS:
@@ -134,8 +138,13 @@ class ExpiryIndex:
     An expired write is hidden by the next read that uses the key index, or when a driver calls
     `hide`. Reads of a single leaf check the clock directly (see `latest_value`).
 
-    When many keys of a store expire together, they are *overdue* until the driver has hidden them.
-    They stay in the key index meanwhile, and reads filter them out.
+    A key's *deadline* is the next time at which the index must hide writes of that key. Hiding
+    thousands of keys would stall a read, so a store leaves a large number of expired keys to the
+    driver. Until the driver has hidden them, these keys are *overdue*. They stay in the key index,
+    and reads skip them by comparing their deadlines with the clock (see `prepare_read`).
+
+    Deadlines and expiry times are in `EXPIRY_UNIT_NS`. So is `now` in `prepare_read`,
+    `without_overdue` and `count_overdue`. In all other methods, `now` is in nanoseconds.
     """
 
     __slots__ = (
@@ -161,14 +170,16 @@ class ExpiryIndex:
         self._clock = clock
         self._on_change = on_change
         self.deadlines: dict[bytes, int] = {}
-        """The next expiry time of each key with expiring writes."""
+        """The deadline of each key that has expiring writes that are not hidden yet."""
         self._queue = ExpiryQueue()
-        """The items of `deadlines`. An interrupt can leave a stale item."""
+        """The items of `deadlines` in time order. A `KeyboardInterrupt` can leave a stale item."""
         self.defers_hiding = False
         """Whether keys may stay overdue. A store sets this, and calls `update` after each write."""
         self._irregular: dict[bytes, None] = {}
-        """The keys whose deadline may not be the time at which they become invisible, because they
-        have concurrent writes, or because the scheduled write has not been made.
+        """The keys that may still be visible after their deadline, so a read must not skip them.
+
+        Such a key has a concurrent write that outlives the deadline, or `schedule` has set its
+        deadline for a write that has not been made yet.
         """
         self.hidden: dict[bytes, None] = {}
         """The keys with hidden writes. It may also contain keys that no longer have any."""
@@ -176,7 +187,10 @@ class ExpiryIndex:
         """The latest clock reading at which writes were hidden."""
 
     def schedule(self, key: bytes, expires_at: int) -> None:
-        """Schedule the expiry of the upcoming write to `key`."""
+        """Schedule the expiry of a local write to `key`, before the kernel makes that write.
+
+        No harm is done if the write never follows, because `hide` checks the key's actual writes.
+        """
         if key not in self.deadlines or expires_at < self.deadlines[key]:
             if self.defers_hiding:
                 self._irregular[key] = None
@@ -201,9 +215,13 @@ class ExpiryIndex:
                     self._reschedule(key, None)
 
     def _schedule_new(self, keys: Collection[bytes]) -> list[bytes]:
-        """Schedule the new `keys` that have a single visible write, and return the other keys."""
+        """Schedule the simple cases among `keys` in bulk, and return the other keys.
+
+        A simple case has no deadline yet, and has a single write, which has a TTL and is not
+        hidden.
+        """
         deadlines = self.deadlines
-        # A payload with a TTL is a plain tuple of its expiry time and its content, until it hides.
+        # Until a write is hidden, its payload is a plain tuple of the expiry time and the content.
         new = {
             key: payload[0]
             for key, entry in zip(keys, map(self._entries.get, keys, repeat(())), strict=True)
@@ -241,14 +259,17 @@ class ExpiryIndex:
     def prepare_read(self, low: bytes, high: bytes | None) -> int:
         """Hide expired writes for a read of the keys in `[low, high)`.
 
+        A `high` of None means that the range has no upper bound.
+
         Returns:
-            0 if no key is overdue. Otherwise the current time in `EXPIRY_UNIT_NS`: the reader must
-            skip the keys in the range whose deadline is not later.
+            0 if no key is overdue. Otherwise the current time in `EXPIRY_UNIT_NS`, which the reader
+            must pass to `without_overdue` or `count_overdue` to leave out the overdue keys.
         """
         if not (self.deadlines or self.hidden):
             return 0
         now_ns = self._read_clock()
         now = now_ns // EXPIRY_UNIT_NS
+        # `has_more_due(count, now)` tells whether more than `count` keys are past their deadline.
         if not self._queue.has_more_due(0, now):
             return 0
         if not (self.defers_hiding and self._queue.has_more_due(MAX_KEYS_HIDDEN_BY_READ, now)):
@@ -297,10 +318,13 @@ class ExpiryIndex:
                 self.hidden.pop(key, None)
 
     def _classify(self, key: bytes, now: int, *, hide: bool) -> int | None:
-        """Classify the expiring writes of `key` by the local clock, and return the next expiry.
+        """Mark each expiring write of `key` as hidden or visible, and return the key's deadline.
 
-        A merge may have brought in payloads that were classified by a different replica's clock.
-        Unless `hide` is true, no further writes are hidden, so the result may be in the past.
+        A hidden write that has not expired at `now` becomes visible again. Such a write may come
+        from a merge with a replica whose clock is ahead. A visible write that has expired is hidden
+        only if `hide` is true, so otherwise the deadline may be in the past.
+
+        The result is None if the key has no write left to hide.
         """
         entries = self._entries
         entry = updated = entries.get(key, ())
@@ -324,7 +348,7 @@ class ExpiryIndex:
             entries[key] = updated
         if len(entry) > 1 and self.defers_hiding:
             # Reads skip an overdue key entirely, which is right only if all its writes have
-            # expired.
+            # expired. If possible, the deadline is therefore the expiry time of the last write.
             if not _can_hide_together(entry, deadlines):
                 self._irregular[key] = None
                 return min(deadlines, default=None)

@@ -9,7 +9,7 @@ A receiver must not add the whole context of a partial state to its own context.
 writes `x` and then `y`, and that the fragment for `y` arrives first. Its context includes the dot
 of `x`. If the receiver added that dot, it would take the write to `x` for dead when it arrives. The
 receiver therefore adds only the *covered* dots, which belong to the keys in the fragment, and
-remembers the remaining dots for those keys alone.
+remembers the remaining dots for those keys alone, as the *extra context* of each key.
 """
 
 from __future__ import annotations
@@ -44,8 +44,10 @@ Entry = tuple[Write, ...]
 """The live writes of one key, greatest first. Multiple writes were made concurrently."""
 
 TOMBSTONE_TYPES = (ExtType, tuple)
-"""The payload types of deletes, counter parts (the totals of one writer) and writes with a TTL, but
-of no plain value.
+"""The payload types of the writes that may be invisible to readers. No plain value has these types.
+
+The payload of a delete is an `ExtType`. The payload of a write with a TTL is a tuple. So is a
+*counter part*, which holds the totals of one writer of a counter.
 """
 
 EMPTY_CONTEXT = CausalContext()
@@ -76,11 +78,13 @@ class Fragment(NamedTuple):
     """Whether this is a full state, in which a key absent from `entries` has no live writes."""
     batches: Sequence[Span] = ()
     """The batches (atomic groups of updates) that the receiver must have in full once it has joined
-    this fragment. A span of a single dot stands for all dots of its replica up to that dot.
+    this fragment. A batch has at least two dots, so a span of a single dot has a special meaning:
+    the receiver must have all dots of that replica up to that dot.
     """
     is_exhaustive: bool = False
-    """Whether the fragment covers every dot in `known` that belongs to one of its keys and that the
-    receiver is missing. The receiver then need not keep `known` for these keys. Not encoded.
+    """Whether the fragment's covered dots include every dot of its keys that is in `known` and that
+    the receiver lacks. The rest of `known` then says nothing new about these keys, so the receiver
+    need not keep `known` as their extra context. This field is not encoded.
     """
 
     def leaves(self) -> Iterator[tuple[bytes, Entry, KeyContext]]:
@@ -121,9 +125,11 @@ class BaseContext:
 
 LocalUpdate = tuple[Entry, int, BaseContext, Entry]
 """What is needed to build the delta of a local update: the key's new live writes, the update's
-counter, the previous causal context, and the writes that the update replaced. The replaced writes
-may be omitted if the context contains them. On a node it may not, because the context excludes the
-*baseline*: a set of old dots that the members share, so that contexts need not repeat them.
+counter, the previous causal context, and the writes that the update replaced.
+
+The replaced writes may be omitted if the context contains their dots. On a node, the context can
+lack those dots, because it excludes the *baseline*: a set of old dots that the members share, so
+that contexts need not repeat them.
 """
 
 
@@ -144,7 +150,10 @@ def dots(entry: Entry) -> CausalContext:
 
 
 def possible_tombstones(leaves: Mapping[bytes, Entry]) -> Iterator[bytes]:
-    """Return the keys whose greatest write is a delete or a counter part."""
+    """Return the keys whose greatest write is a delete, a counter part or an `Expired` write.
+
+    The caller must still check whether each key is invisible to readers.
+    """
     return (
         key
         for key, entry in leaves.items()
@@ -194,8 +203,8 @@ def join_entries(
     """Join two versions of a key's live writes.
 
     A write survives if both sides have it, or if the side without it has not seen its dot. The
-    local side has seen `seen` and `extra`; the remote side has seen `known`. Returns `local` itself
-    if nothing changes.
+    local side has seen its causal context `seen` and the key's extra context `extra`. The remote
+    side has seen `known`. Returns `local` itself if nothing changes.
     """
     if local == remote:
         return local
@@ -221,7 +230,9 @@ def join_entries(
 def join_fragments(fragments: Iterable[Fragment]) -> Fragment:
     """Join `fragments` into one. Their order does not matter, and none may be a full state.
 
-    A dot covered by a fragment belongs to exactly one key, so it counts as seen for all keys.
+    The first pass joins the writes, the contexts and the covered dots of each key separately. The
+    second pass brings the result into canonical form: `known` is the intersection of the contexts
+    of all keys, and each key stores only its dots beyond that intersection.
     """
     entries: dict[bytes, Entry] = {}
     covered_by_key: dict[bytes, CausalContext] = {}
@@ -247,7 +258,8 @@ def join_fragments(fragments: Iterable[Fragment]) -> Fragment:
             key_dots = covered_by_key.setdefault(key, CausalContext())
             for span in covered_dots(entry, key_context):
                 key_dots.add_span(*span)
-    # The canonical form stores the common context once, and for each key only the dots beyond it.
+    # A covered dot belongs to exactly one key, so adding it to the context of every key cannot make
+    # a write of another key appear dead.
     all_covered = union(*covered_by_key.values())
     used_indexes = sorted(set(index_by_key.values()))
     widened = {index: union(contexts[index], all_covered) for index in used_indexes}
@@ -259,6 +271,7 @@ def join_fragments(fragments: Iterable[Fragment]) -> Fragment:
     key_contexts: dict[bytes, KeyContext] = {}
     for key, entry in entries.items():
         beyond = beyond_by_index[index_by_key[key]]
+        # `KeyContext.covered` lists only dead dots, so subtract the dots of the live writes.
         covered = tuple(covered_by_key[key].beyond(dots(entry)))
         if covered or beyond or not entry:
             key_contexts[key] = KeyContext(covered, beyond)
