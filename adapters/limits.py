@@ -9,8 +9,11 @@ and contacts other members when it needs more quota.
 
 The counts are kept by a node, which runs in this process or in a *host agent*: a background process
 that the workers of a host share. `run` calls an operation on that node by name. If the agent exits
-during a call, `run` repeats the call unless `may_retry` is false, as it is for calls that count
-hits. Most operations take a key, followed by its rate and its window length in seconds:
+during a call, `run` repeats the call. Calls that count hits pass `may_retry=False`, so they are
+repeated only if the agent is known not to have applied them.
+
+These operations take a key, followed by its rate and its window length in seconds. `limits.window`
+also takes the kind of window, "fixed" or "sliding", before the key.
 
     limits.count         adds hits to a fixed window, and returns the total; 0 hits only reads it
     limits.hit_sliding   adds hits to a sliding window if they fit, and returns whether they did

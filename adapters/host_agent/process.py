@@ -130,7 +130,7 @@ class Agent:
         config: Config = pickle.loads(launch.pickled_config)  # noqa: S301
         # The first worker may be a management command that runs as an *observer*, a member that
         # uses no data directory and takes no work. The agent must be a full member regardless.
-        # `handover` makes a leaving node wait until another member has its data. The agent would
+        # `handover` makes a leaving node wait for another member to take its data. The agent would
         # then hold all requests while it waits for a successor that cannot start yet.
         self._config = replace(config, observer=False, handover=0)
         self._application = str(config.application)

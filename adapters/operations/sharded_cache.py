@@ -6,8 +6,9 @@ and processes while membership is stable.
 
 A starting node has *caught up* once it has joined the cluster and received the data that is not
 sharded. Until then, it may not know which members store a key. `get` reports a key that it cannot
-reach as a miss. `find` is used for sessions, where a false miss would log the user out, so it waits
-or raises instead. The map raises `CopiesUnreachable` if no replica of a key responds.
+reach as a miss. `find` is used for sessions, where a false miss would log the user out. It waits or
+raises instead while the node is starting or recovering shards, and afterward reports a miss too.
+The map raises `CopiesUnreachable` if no replica of a key responds.
 """
 
 from __future__ import annotations

@@ -103,7 +103,8 @@ async def restore_backup(
     except CrdtError as error:
         raise damaged(str(error)) from None
     # The dots of skipped values stay out of the causal context, so that other members can still
-    # deliver the values. `take_rights` declares the backup's cluster gone, and so leaves no gaps.
+    # deliver the values. That leaves gaps in the context, except with `take_rights`, which declares
+    # the backup's cluster gone.
     if sum(1 for _ in values.gaps.beyond(peer.store.context)) > MAX_CONTEXT_GAPS:
         raise BackupError(
             "cannot restore this untrusted backup",

@@ -206,9 +206,10 @@ class ReplicatedCache:
     async def add_in_cluster(self, key: str, value: bytes | int, ttl: float | None) -> bool:
         """Add `key` so that only one caller in the cluster wins. Call this in the node's thread.
 
-        The arbiter writes the value if it misses the key too. In either case, it responds with the
-        dots of its writes of the key, and this member waits until replication has delivered them.
-        The request is repeated if the arbiter changes, or if the arbiter's value is obsolete.
+        The arbiter writes the value if it lacks the key too, and the request's stamp is later than
+        the key's latest stamp. It responds with the dots of the writes that it has for the key, and
+        this member waits until replication has delivered them. The request is repeated if the
+        arbiter changes, or if it has not added the value and the key is still missing here.
         """
         if not self.needs_arbiter(key, ttl):
             return self.add(key, value, ttl)

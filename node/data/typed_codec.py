@@ -115,7 +115,8 @@ class Codec:
 
         An object of an undeclared class must be substituted even if it loses nothing. Its own dump
         could lack a field of the declared class, whose default factory would then run on every
-        read. This method therefore raises, and `encode` tries again with a substitution.
+        read. This method therefore raises, and `encode` tries again with a substitution. A type
+        with iterators is exempt, because its values cannot be dumped twice.
 
         Raises:
             ValueError: An object of an undeclared class loses a field, or has yet to be

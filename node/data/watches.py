@@ -129,7 +129,7 @@ class Watchers:
         store = self._store
         if store is None:
             return
-        # `store.entries` has only the keys that are not hidden. The first test is a fast path.
+        # A key with both hidden and visible writes is still in `store.entries`.
         is_hidden = store.hidden.names and key not in store.entries and key in store.hidden
         if key in self._expired_keys:
             # The watchers were told of a removal when this key was hidden. They need not hear of

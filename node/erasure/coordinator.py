@@ -13,9 +13,9 @@ A *process* is one run of a member. A member that has failed or left is *absent*
 directory may *return* if a new process opens it. A *leaf* is one stored item, such as a map entry.
 Sharded entries are erased separately, and a member is *cleared* once it reports that it has none.
 
-A `Confirmation` states that a process has wiped the values. It also tells whether the process still
-has tombstones, which absent members it keeps them for (`awaited`), and which unused data
-directories on its host it has wiped as well (`directories`).
+A `Confirmation` states that a process has wiped the values. It also tells whether the process may
+still have the erased keys (`has_tombstones`), for which absent members it keeps tombstones
+(`awaited`), and which unused data directories on its host it has wiped as well (`directories`).
 """
 
 from __future__ import annotations

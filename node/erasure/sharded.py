@@ -107,7 +107,7 @@ class ShardedErasure:
     def _is_applicable(self) -> bool:
         """Return whether any member may have a selected entry."""
         shards = self._active_peer().rebalancer
-        # Shards are in use if any member has announced its part in them, or this member has any.
+        # Shards are in use if any member has ever announced its part, or this member has replicas.
         is_used = shards.placement.announcements.participants() or shards.replicas.by_shard
         return bool(is_used) and self._target.may_be_sharded
 

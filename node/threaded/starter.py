@@ -17,7 +17,8 @@ A pool worker normally joins as an observer: a member that is given no shards, k
 
 A deferred start has two halves. `_start_on_first_call` installs `_rejoin` as a hook in the node's
 lock, which calls to the node acquire. The first call then runs `_rejoin`, which starts the thread.
-If the application makes no call, a background thread makes the first call in `_rejoin_soon`.
+In a forked child that is not a pool worker, a background thread soon makes a call in
+`_rejoin_soon`, so that the child joins even if the application makes no call.
 """
 
 from __future__ import annotations
@@ -180,7 +181,6 @@ class Starter:
         # A master that left only because it runs as root still wants its workers to rejoin.
         has_ended = parent_has_stopped and not self._started_as_worker_user
         is_closed = self._state.is_stop_requested or has_ended
-        # The child inherits the node if the application still wants the node to run in children.
         is_inherited = is_from_fork_server or (self._children_rejoin and not is_closed)
 
         self._forget_parent_role()

@@ -205,9 +205,9 @@ class SuspicionsChecker:
     def _check_failure(self, host: Host, peer: Peer, claim: Claim, now: int) -> None:
         """Report a failure declared with too few accusers before the suspicion timeout.
 
-        Besides a known exit, three things justify a failure, and are tested in this order: enough
-        accusers, the shorter wait of a process that suspects all other members, and the expiry of
-        the process's own suspicion timeout.
+        Unless the suspect is known to have exited or a single declaration suffices, a failure needs
+        one of three justifications, which are tested in this order: enough accusers, the shorter
+        wait of a process that suspects all other members, or the process's own suspicion timeout.
 
         Also report a failure declared so late that the process must have been paused.
         """

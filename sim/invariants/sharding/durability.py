@@ -12,8 +12,9 @@ A *participant* is a member that stores shards. A replica has received a write i
 its `dot`, is in `replica.seen`. To find a write, the checker searches every member and every disk.
 
 `_copies` follows a write through three stages. When the write starts, it is the number of replicas
-that the writer needs. At the acknowledgement, it becomes the number that the checker finds. After
-each leave or exit, `_limit_copies` lowers it to what the remaining members can store.
+that the writer needs. At the acknowledgement, it becomes the number that the checker finds, up to
+the replication factor. After a leave or an exit, `_limit_copies` lowers it to what the remaining
+members can store, plus the failures so far.
 
 A host has a `peer` while its process runs or is leaving, and `host.running` excludes a leave.
 `rebalancer.placement` is one member's view of which participants should store each shard.
