@@ -178,7 +178,7 @@ class ExpiryIndex:
         self._irregular: dict[bytes, None] = {}
         """The keys that may still be visible after their deadline, so a read must not skip them.
 
-        Such a key has a concurrent write that outlives the deadline, or `schedule` has set its
+        Such a key has concurrent writes that cannot be hidden together, or `schedule` has set its
         deadline for a write that has not been made yet.
         """
         self.hidden: dict[bytes, None] = {}

@@ -46,8 +46,9 @@ Entry = tuple[Write, ...]
 TOMBSTONE_TYPES = (ExtType, tuple)
 """The payload types of the writes that may be invisible to readers. No plain value has these types.
 
-The payload of a delete is an `ExtType`. The payload of a write with a TTL is a tuple. So is a
-*counter part*, which holds the totals of one writer of a counter.
+The payload of a delete is an `ExtType`. A *counter part*, which holds the totals of one writer of a
+counter, is a tuple. So is the payload of a write with a TTL. Once that write is hidden, its payload
+has the subclass `Expired`, which a test of the exact type does not match.
 """
 
 EMPTY_CONTEXT = CausalContext()
@@ -150,7 +151,7 @@ def dots(entry: Entry) -> CausalContext:
 
 
 def possible_tombstones(leaves: Mapping[bytes, Entry]) -> Iterator[bytes]:
-    """Return the keys whose greatest write is a delete, a counter part or an `Expired` write.
+    """Return the keys whose greatest write is a delete or a counter part.
 
     The caller must still check whether each key is invisible to readers.
     """

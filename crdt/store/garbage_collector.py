@@ -18,10 +18,11 @@ tracked separately:
 A *batch* is an atomic group of writes. A *lane* is the exclusive right to write one part of every
 counter, and passes from one process to the next.
 
-A push of a local write carries a *short context*, which names the writes that the key has lost
-instead of all dots that the sender has seen. `short_contexts` remembers these writes. Its table
-`replaced` has those that local writes have replaced, and an entry is garbage once the local writes
-are stable. The collector also reports the writes that it drops, so that a later push names them.
+A push of a local write can carry a *short context*. Instead of all dots that the sender has seen,
+it names the sender's own dots, and the key's current and lost writes of other replicas.
+`short_contexts` remembers the lost writes. Its table `replaced` has those that local writes have
+replaced, and an entry is garbage once the local writes are stable. The collector also reports the
+writes that it drops, so that a later push names them.
 
 The node finds out which dots are stable. All work is done in slices, so the node stays responsive.
 """
@@ -123,7 +124,7 @@ class GarbageCollector:
         keys = self._log.compacted.stable_keys
         for key in keys[-TRUNCATE_SLICE_DOTS:]:
             self._collect_key(key, stable)
-            # A compacted key is also queued as unlogged, which is needless once the key is gone.
+            # The key may also be queued as unlogged, which is needless once the key is gone.
             if key not in self._kernel.entries and key not in self._removals:
                 self._queues.unlogged_keys.pop(key, None)
         del keys[-TRUNCATE_SLICE_DOTS:]

@@ -186,7 +186,7 @@ class HiddenWrites:
         """Hide the writes of `key` that the name's bounds cover, and show its other writes."""
         kernel = self._kernel
         live, kind = kernel.live_writes(key), kernel.schema.leaf_type(key)
-        # `live` includes the hidden writes. A tombstone has no value, so it is never hidden.
+        # `live` includes the hidden writes. A leaf that readers would not see needs no hiding.
         hidden = self._covered(name, key, name.bounds) if live and kind.is_visible(live) else ()
         shown = live
         if hidden:

@@ -5,10 +5,10 @@ range whose hash differs from the peer's. The replica may adopt the peer's causa
 the last range. Until then, two rules apply:
 
 * A key that receives a new write gets the peer's context as its *extra context*: the dots that
-  count as seen for this key alone. The extra context is sent and saved with the key.
+  count as seen for this key alone. The extra context is sent with the key, and is saved too.
 * In any other key, the removal of the writes that the peer no longer has is deferred to the end.
   Suppose that A dropped such a write at once, and that the peer then failed. A and a third replica
-  would have equal contexts but different states, and comparing contexts would never reveal that.
+  could have equal contexts but different states, and comparing contexts would never reveal that.
 
 The peer keeps accepting writes, so its context grows during the sync. `fragment.known` is the
 peer's context for one range. `progress.known`, also called `synced`, is the intersection of these

@@ -117,8 +117,9 @@ class TrackingKernel(Kernel):
         self.hidden = HiddenWrites(self, self._place_writes)
         """Decides which writes to hide, because the deadline of their name has passed."""
         self.short_contexts = ShortContexts(self.replica)
-        """Remembers the writes that each key has lost to a local write or to garbage collection. A
-        push can then carry a *short context*, which names these writes instead of all seen dots.
+        """Remembers the writes of other replicas that a key has lost to a local write or to garbage
+        collection. A push can then carry a *short context*, which names these writes instead of all
+        seen dots of other replicas.
         """
 
         # The setup methods of `Store` describe and change these settings and callbacks.

@@ -5,11 +5,11 @@ is the exclusive right to write one part of every counter, and passes from proce
 reset leaves a tombstone with the part's totals, so that only later increments count. A part is
 *visible* while it counts toward the value, and a tombstone is *stable* once all members have it.
 
-Suppose that A's part is reset at a total of 10, and that A counts on to 12 and crashes before it
-sends the 12. If the 12 ever returns, the counter must read 2. Without the tombstone, it would read
-12. Only the owner of a lane knows that a reset part has no such later version, which can be in any
-copy of a data directory, or in a backup. No exact rule can therefore forget the totals that were
-reset, but they need only a few bits:
+Suppose that B resets A's part at a total of 10, while A concurrently counts on to 12 and crashes
+before it sends the 12. If the 12 ever returns, the counter must read 2. Without the tombstone, it
+would read 12. Only the owner of a lane knows that a reset part has no such later version, which can
+be in any copy of a data directory, or in a backup. No exact rule can therefore forget the totals
+that were reset, but they need only a few bits:
 
 1. Any member may remove a tombstone, if it adds the totals to the archive
    (`coterie.crdt.maintenance.part_archive`) in the same batch. The archive is an internal map of

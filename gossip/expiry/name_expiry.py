@@ -218,7 +218,7 @@ class NameExpiry:
             for name, is_updated in changed.items():
                 if is_updated and (name not in names.expired or names.is_stale(name)):
                     names.refresh(name)
-                # Publish only if a restart would otherwise expire the wrong writes. If the disk has
+                # Publish only if a restart could otherwise expire the wrong writes. If the disk has
                 # a passed deadline and no cutoff, a restart expires all saved writes of the name.
                 # That is correct until an update arrives, so publishing can wait. If the disk has
                 # a cutoff, a restart relies on it, so the cutoff must list all expired writes.
