@@ -62,6 +62,10 @@ class RealFleet(Fleet):
         *,
         is_local: bool,
     ) -> None:
+        # The fork server's imports take seconds, and must not count as the first worker's start.
+        idle_child = FORK_SERVER.Process()
+        idle_child.start()
+        idle_child.join()
         super().__init__(setup, nursery)
         self._directory = directory
         self._application = f"soak-{token_hex(4)}" if is_local else None
