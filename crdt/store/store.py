@@ -398,8 +398,9 @@ class Store(TrackingKernel):
     def digest(self) -> str:
         """Return a hex digest of the causal context and of the visible writes that have no TTL.
 
-        Extra contexts are excluded. When a replica is lost along with its last updates, some peers
-        retain an extra context for those updates forever, while other peers never get one.
+        It excludes *extra contexts*: the dots that were seen for one key alone, because the key
+        arrived ahead of other updates. When a replica is lost along with its last updates, some
+        peers retain an extra context for those updates forever, while other peers never get one.
         """
         state = self.hashes.combined().to_bytes(16, "big") + self.context.fingerprint()
         return blake2b(state, digest_size=16).hexdigest()

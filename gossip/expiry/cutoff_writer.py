@@ -17,13 +17,18 @@ change as follows:
                    cutoff whose time has certainly passed is *confirmed*, and is not retracted.
 
 A deadline is a write with two times. `STAMP` says when it was made, in nanoseconds, and `PAYLOAD`
-says when it is due, in milliseconds. `remaining` has the concurrent deadlines and cancellations
-that have not expired.
+says when it is due, in milliseconds.
 
 The store has two *leaves* per name, which are keys with their concurrent writes: one for the
 deadlines and one for the cutoffs. `names.refresh` derives the local state of a name from the clock
-and these leaves, and copies the leaves to `deadlines_leaf` and `cutoffs_leaf`. `names.expired` has
-the state of each name with cutoffs, and `names.upcoming` has the deadlines that have not passed.
+and these leaves. `names.upcoming` has the deadlines that have not passed, and `names.expired` has
+the `state` of each name with cutoffs:
+
+    deadlines_leaf, cutoffs_leaf   Copies of the two leaves, from which the rest was derived.
+    unpublished                    This member's cutoffs that are not in the store yet.
+    cutoffs                        The stored and the unpublished cutoffs, merged, by time.
+    expired_at                     The time of the latest cutoff that applies.
+    remaining                      The concurrent deadlines and cancellations that have not expired.
 """
 
 from __future__ import annotations
@@ -97,6 +102,7 @@ class CutoffWriter:
             # The last argument makes the write's timestamp later than the expiry. Otherwise, the
             # write would look like an extension that was made in time.
             self._deadlines.set(name, at, min(state.expired_at * MILLISECOND, MAX_TIMESTAMP))
+        # The deadline was cancelled, or the name has cutoffs.
         if not self._store.in_batch:
             self._names.refresh(name)
 
@@ -130,6 +136,8 @@ class CutoffWriter:
         self._names.refresh(name)
         state = self._names.expired.get(name)
         self._deadlines.move(name, deadline, offset)
+        # `state` still describes the name before the move. The refresh below takes its
+        # `unpublished` cutoffs into account.
         if (
             state is not None
             and deadline not in state.remaining

@@ -77,7 +77,12 @@ class Provenance:
         self._store = store
         self._is_takeover = is_takeover
 
-        # Each cluster has three sets of replicas: `ran`, `imported` and `taken_over`.
+        # Each cluster has these sets of replicas:
+        #
+        #     ran          Its own present and former processes.
+        #     imported     The processes of other clusters, whose writes came with a backup.
+        #     taken_over   The part of `imported` that ran in the lost clusters that it replaces.
+        #     known        The union of `ran` and `imported`.
         there = Replicas.of(backup_context, backup_imports)
         here = Replicas.of(store.context, Imports.load(store))
         # A member that has not written anything is missing from the context.
@@ -87,6 +92,7 @@ class Provenance:
         if manifest:
             self.source = source_by_manifest(here, there, members, manifest)
         else:
+            # Old releases recorded no imports, so some of `here.ran` may really have run there.
             here = without_unrecorded_imports(here, there, members, ahead)
             self.source = source_without_manifest(here, there, members, ahead)
         self._here, self._there = here, there
@@ -115,8 +121,9 @@ class Provenance:
     def _is_write_protected(self, writer: str, counter: int, backup_context: CausalContext) -> bool:
         here, there = self._here, self._there
         is_from_copy = self.source is Source.COPY
-        # A writer is a replica ID of fixed length, with up to two suffixes. The first belongs to a
-        # sharded write. The second was added by a restore with `only`, so the backup lacks it.
+        # A writer is a replica ID of fixed length, with up to two suffixes. A sharded write has the
+        # first suffix. A restore of selected names adds the second, which the backup therefore
+        # lacks. `replica` drops both suffixes, and `writer_in_backup` drops only the second.
         replica = writer[: len(self._store.replica)]
         writer_in_backup = original_replica(writer)
 
@@ -127,14 +134,16 @@ class Provenance:
             # whole name (`Node.expire`) that has passed.
             return is_from_copy or (writer_in_backup, counter) not in backup_context
 
-        # Row "Taken over". If B replaced A and this cluster replaced B, then B's backups also count
-        # as backups of the lost cluster A.
+        # Row "Taken over". This cluster has replaced the lost cluster in which the replica ran, so
+        # the write counts as its own. Only another takeover may remove the write, with a backup
+        # from that lost cluster, or from a second lost cluster that had inherited the replica.
         if replica in here.taken_over:
             is_inherited = replica in there.taken_over and self._has_replaced_backup_cluster
             return not (self._is_takeover and (replica in there.ran or is_inherited))
 
-        # Row "Only imported". Suppose that production was rebuilt from P's backup, but without
-        # `take_rights`. T's backup must still not delete P's writes, unless T has taken P over.
+        # Row "Only imported". Suppose that P was lost, and that this cluster was rebuilt from P's
+        # backup without `take_rights`. T's backup must still not delete P's writes here, unless T
+        # has taken P over and is thus the new production.
         return is_from_copy and replica in there.imported and replica not in there.taken_over
 
     @cached_property
