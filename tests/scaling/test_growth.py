@@ -30,8 +30,10 @@ REPLICATION_SECONDS = 0.25
 SAMPLES = 4
 """The cheapest sample counts, because probes and other periodic work fall into some samples."""
 
-MAX_SAMPLES = 20
-"""The number of samples after which an operation that is still above its limit fails the test."""
+MAX_SAMPLES = 60
+"""The number of samples after which an operation that is still above its limit fails the test.
+The samples must outlast the background work of an earlier operation, which can take seconds.
+"""
 
 
 class Cost(NamedTuple):
