@@ -105,7 +105,8 @@ class Example:
                 process.send_signal(by)
         for process in processes:
             assert process.wait(WAIT_TIMEOUT_SECONDS) == 0, self.log
-        assert {member.state for member in self._others()} == {"left"}, self.log
+        states = {member.name: member.state for member in self._others()}
+        assert {*states.values()} == {"left"}, f"{states}\n{self.log}"
 
 
 def children(process):
