@@ -2,7 +2,7 @@
 
 The key of a sharded entry holds only a hash of its map's name, so the names are kept in an internal
 map that every member replicates. A name is written once, by the first member that uses the map.
-Release 0.3.0 writes no names, so its maps are unnamed until a newer member uses them.
+Release 0.3.0 stored no names, so the maps in its data are unnamed until a member uses them.
 """
 
 from __future__ import annotations

@@ -6,94 +6,104 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.gossip import Timing
 from coterie.gossip.coordination.ownership import candidates
-from coterie.gossip.sharding import announcements
-from coterie.gossip.sharding.host_spreading import Site, spread_across_hosts
+from coterie.gossip.sharding.host_spreading import Site, Spreading, spread_across_hosts
 from coterie.gossip.sharding.shard_numbers import SHARDS
-from tests.gossip.virtual_network import VirtualNetwork, address_of
 
-SITES = st.lists(
-    st.builds(Site, st.sampled_from("xy"), st.sampled_from("abcd"), st.sampled_from([0.5, 1, 3])),
-    min_size=1,
-    max_size=9,
-)
+COPIES = st.integers(1, 5)
+ANY_WEIGHT = (0.5, 1, 3)
 
 
-def holders(sites, copies, shards=64):
-    """Return the holders of each shard, before and after spreading."""
-    sites = {f"m{number}": site for number, site in enumerate(sites)}
+def layouts(weights=(1,), *, hosts_span_zones=True):
+    site = st.builds(
+        Site, st.sampled_from("xyz"), st.sampled_from("aaaabcd"), st.sampled_from(weights)
+    )
+    if not hosts_span_zones:
+        site = site.map(lambda site: site._replace(host=site.zone + site.host))
+    return st.lists(site, min_size=1, max_size=12).map(name_members)
+
+
+def name_members(sites):
+    return {f"m{number}": site for number, site in enumerate(sites)}
+
+
+def on_hosts(hosts):
+    return name_members(Site("", host, 1) for host in hosts)
+
+
+def holders(sites, copies, spreading=Spreading.FULL, shards=32):
+    """Return the holders of each shard."""
     weights, zones = [s.weight for s in sites.values()], [s.zone for s in sites.values()]
     orders = [candidates([*sites], weights, zones).ranked(shard) for shard in range(shards)]
-    before = [order[:copies] for order in orders]
-    spread_across_hosts(orders, copies, sites)
+    spread_across_hosts(orders, copies, sites, spreading)
     assert all(sorted(order) == sorted(sites) for order in orders)
-    return sites, before, [order[:copies] for order in orders]
+    return [order[:copies] for order in orders]
 
 
-@pytest.mark.slow
-@given(SITES, st.integers(1, 4))
-def test_spreading_keeps_zones_apart_and_at_most_doubles_a_share(sites, copies):
-    sites, before, after = holders(sites, copies)
-    for old, new in zip(before, after, strict=True):
-        assert len({sites[name].zone for name in new}) == len({sites[name].zone for name in old})
-    old_load, new_load = (
-        Counter(name for each in lists for name in each) for lists in (before, after)
-    )
+def count(domain, sites, names):
+    return len({getattr(sites[name], domain) for name in names})
+
+
+def load(lists):
+    return Counter(name for each in lists for name in each)
+
+
+@given(layouts(), COPIES)
+def test_replicas_use_as_many_hosts_as_possible(sites, copies):
+    for each in holders(sites, copies):
+        assert count("host", sites, each) == min(copies, count("host", sites, sites))
+
+
+@given(layouts(ANY_WEIGHT, hosts_span_zones=False), COPIES)
+def test_replicas_use_as_many_zones_as_possible(sites, copies):
+    for each in holders(sites, copies):
+        assert count("zone", sites, each) == min(copies, count("zone", sites, sites))
+
+
+def test_replica_that_moves_off_a_host_with_two_zones_keeps_both_zones_in_use():
+    sites = name_members([Site("x", "a", 1), Site("y", "a", 1), Site("x", "b", 1)])
+    assert {frozenset(each) for each in holders(sites, 2)} == {frozenset({"m1", "m2"})}
+
+
+@given(layouts(ANY_WEIGHT), COPIES)
+def test_member_with_its_own_weight_stores_at_most_twice_its_share(sites, copies):
+    before, after = load(holders(sites, copies, Spreading.NONE)), load(holders(sites, copies))
     total_weight = sum(site.weight for site in sites.values())
     for name, site in sites.items():
-        share = new_load.total() * site.weight / total_weight
-        assert new_load[name] <= max(2 * share, old_load[name])
+        if site.weight != 1:
+            assert after[name] <= max(2 * after.total() * site.weight / total_weight, before[name])
+
+
+@given(layouts(ANY_WEIGHT), COPIES)
+def test_host_with_a_member_of_weight_1_is_used_before_any_host_is_shared(sites, copies):
+    unlimited = {site.host for site in sites.values() if site.weight == 1}
+    for each in holders(sites, copies):
+        hosts = {sites[name].host for name in each}
+        assert len(hosts) == len(each) or hosts >= unlimited
+
+
+@given(layouts(ANY_WEIGHT, hosts_span_zones=False), COPIES)
+def test_upgrade_moves_one_replica_per_further_host_and_keeps_the_first_holder(sites, copies):
+    before, after = holders(sites, copies, Spreading.WITHIN_LIMIT), holders(sites, copies)
+    for old, new in zip(before, after, strict=True):
+        assert len({*new} - {*old}) == count("host", sites, new) - count("host", sites, old)
+        assert new[0] == old[0]
 
 
 @pytest.mark.parametrize(
-    ("hosts", "copies"), [("aabbcc", 2), ("aabbcc", 3), ("aaab", 2), ("aaaabbbb", 2)]
+    ("weight", "spreading", "shards"),
+    [
+        (1, Spreading.FULL, SHARDS),
+        (1, Spreading.WITHIN_LIMIT, 2 * (2 * SHARDS // 8)),
+        (0.5, Spreading.FULL, int(2 * 2 * SHARDS * 0.5 / 7.5)),
+    ],
 )
-def test_replicas_are_on_different_hosts(hosts, copies):
-    sites, _, after = holders([Site("", host, 1) for host in hosts], copies, SHARDS)
-    assert all(len({sites[name].host for name in each}) == copies for each in after)
+def test_load_of_the_only_member_of_a_small_host(weight, spreading, shards):
+    sites = on_hosts("aaaaaaa") | {"small": Site("", "b", weight)}
+    assert load(holders(sites, 2, spreading, SHARDS))["small"] == shards
 
 
-def test_only_member_of_a_small_host_gets_twice_its_share():
-    _, _, after = holders([Site("", host, 1) for host in "aaaaaaab"], 2, SHARDS)
-    assert sum("m7" in each for each in after) == 2 * (2 * SHARDS // 8)
-
-
-@pytest.mark.slow
-def test_all_members_ignore_hosts_while_one_expects_release_0_3_0(monkeypatch):
-    net = VirtualNetwork(timing=Timing.local())
-    for number, host in enumerate("aabb"):
-        net.peer(f"n{number}", join=[address_of("n0")] * bool(number), tags={"host": host})
-    net.until(net.has_converged, 30)
-    net.peers["n0"].use_shards(
-        lambda sharded, now: sharded.get([], now, now, lambda *_: None), net.now
-    )
-
-    def shards_on_one_host():
-        net.run(3)
-        placements = [peer.rebalancer.placement for peer in net.peers.values()]
-        return {
-            sum(
-                len({each.sites[name].host for name in each.holders(n)}) == 1 for n in range(SHARDS)
-            )
-            for each in placements
-        }
-
-    assert shards_on_one_host() == {0}
-    informed = net.peers["n2"].rebalancer.placement.announcements
-    with monkeypatch.context() as patch:
-        patch.setattr(
-            announcements.Announcements, "knows_old_release", lambda self: self is informed
-        )
-        (count,) = shards_on_one_host()
-        assert count > SHARDS // 4
-    assert shards_on_one_host() == {0}
-
-
-@pytest.mark.parametrize(("protocol", "ignores_hosts"), [(3, True), (4, False)])
-def test_remembered_member_of_release_0_4_0_keeps_hosts_in_use(protocol, ignores_hosts):
-    peer = VirtualNetwork().peer("n0")
-    membership, known = peer.components.membership, peer.rebalancer.placement.announcements
-    membership.restored_claims["old"] = membership.me._replace(name="old", newest=protocol)
-    known._missing = lambda: ["old"]
-    assert known.knows_old_release() == ignores_hosts
+def test_members_of_a_small_host_share_its_replicas():
+    stored = load(holders(on_hosts("bb" + "a" * 18), 2, shards=SHARDS))
+    assert stored["m0"] + stored["m1"] == SHARDS
+    assert min(stored["m0"], stored["m1"]) > 0.4 * SHARDS
