@@ -52,6 +52,33 @@ def test_bulk_operations(cache):
     assert not cache.has("a")
 
 
+def test_bulk_operations_use_the_methods_of_a_subclass():
+    class TenantCache(CoterieCache):
+        def set(self, key, value, timeout=None):
+            return super().set(f"ann:{key}", value, timeout)
+
+        def get(self, key):
+            return super().get(f"ann:{key}")
+
+        def delete(self, key):
+            return super().delete(f"ann:{key}")
+
+    tenant, plain = TenantCache(), CoterieCache()
+    assert tenant.set_many({"a": 1, "b": 2}) == ["a", "b"]
+    assert tenant.delete_many("b") == ["b"]
+    assert tenant.get_dict("a", "b") == {"a": 1, "b": None}
+    assert plain.get_many("a", "ann:a", "ann:b") == [None, 1, None]
+
+
+def test_bulk_operations_skip_the_methods_that_a_subclass_has_only_inherited(monkeypatch):
+    cache = type("Subclass", (CoterieCache,), {})()
+    for method in ("get", "put", "delete"):
+        monkeypatch.setattr(cache._values, method, None)
+    cache.set_many({"a": 1, "b": 2})
+    cache.delete_many("b")
+    assert cache.get_many("a", "b") == [1, None]
+
+
 def test_counters_start_at_zero(cache):
     assert cache.inc("n") == 1
     assert cache.inc("n", 10) == 11

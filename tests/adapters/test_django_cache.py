@@ -68,6 +68,37 @@ def test_site_uses_backend_as_default_cache(here):
     assert here.get("a") == 1
 
 
+@pytest.mark.parametrize("prefix", ["", "a"], ids=["sync", "async"])
+def test_bulk_methods_use_the_methods_of_a_subclass(here, prefix):
+    class TenantCache(type(here)):
+        def set(self, key, *args, **kwargs):
+            super().set(f"ann:{key}", *args, **kwargs)
+
+        def get(self, key, *args, **kwargs):
+            return super().get(f"ann:{key}", *args, **kwargs)
+
+        def delete(self, key, *args, **kwargs):
+            return super().delete(f"ann:{key}", *args, **kwargs)
+
+    def call(method, argument):
+        result = getattr(TenantCache("", {}), prefix + method)(argument, version=3)
+        return asyncio.run(result) if prefix else result
+
+    assert call("set_many", {"a": None, "b": 2}) == []
+    call("delete_many", ["b"])
+    assert call("get_many", ["a", "b"]) == {"a": None}
+    assert here.get_many(["a", "ann:a", "ann:b"], version=3) == {"ann:a": None}
+
+
+def test_bulk_methods_skip_the_methods_that_a_subclass_has_only_inherited(here, monkeypatch):
+    cache = type("Subclass", (type(here),), {})("", {})
+    for method in ("get", "put", "delete"):
+        monkeypatch.setattr(cache._values, method, None)
+    cache.set_many({"a": 1, "b": 2})
+    cache.delete_many(["b"])
+    assert cache.get_many(["a", "b"]) == {"a": 1}
+
+
 def test_get_returns_equal_copies(cache):
     stuff = {
         "text": "text", "list": [1, 2, {"a": (3, 4)}], "date": date(2030, 1, 1), "none": None,
