@@ -26,7 +26,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from functools import lru_cache
-from math import ceil
+from math import ceil, inf
 from typing import Any, NamedTuple
 
 from limits.aio import storage as aio
@@ -45,6 +45,9 @@ ASSUMED_RATE = 100
 """The rate of a key that does not contain its limit. It is not enforced: the node only uses it to
 choose which counts to share if it cannot share them all.
 """
+
+INFINITE_COST = 2**64
+"""The number of hits for a cost that is not finite."""
 
 MAX_CACHED_KEYS = 4096
 """Maximum number of keys whose window length a process caches."""
@@ -283,7 +286,8 @@ def _rate(key: str) -> int:
 
 def _hit_count(cost: float) -> int:
     """Round an application-supplied cost up to a non-negative number of hits."""
-    return max(0, ceil(cost))
+    # This form of the comparison also selects NaN, which exceeds every limit of `memory://` too.
+    return ceil(max(0, cost)) if cost < inf else INFINITE_COST
 
 
 def _reset_time(window: Sequence[Any]) -> float:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from coterie.crdt.core.values import pack
+from coterie.gossip.coordination.rate_counters import MAX_COUNT
 
 LIMITER_STATS_TOPIC = "coterie.limits"
 """The topic of the query that collects the statistics."""
@@ -38,7 +39,7 @@ class LimiterStats:
         rows: list[Any] = []
         remaining_bytes = MAX_RESPONSE_BYTES
         for (name, rate, per), counts in reversed([*self._counts.items()]):
-            admitted, rejected = counts[True], counts[False]
+            admitted, rejected = min(counts[True], MAX_COUNT), min(counts[False], MAX_COUNT)
             row = [name[:MAX_NAME_LENGTH], rate, per, admitted, rejected]
             remaining_bytes -= len(pack(row))
             if remaining_bytes < 0:

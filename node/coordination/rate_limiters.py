@@ -137,7 +137,10 @@ class Limiter(LimiterBase):
 
     @mutator(if_reentrant=_predict_count)
     def count(self, key: Any = "", n: int = 1) -> int:
-        """Count `n` hits regardless of the rate, and return the total for the current window."""
+        """Count `n` hits regardless of the rate, and return the total for the current window.
+
+        The total that the members keep saturates at 2**63 - 1.
+        """
         check_count(n)
         counted = self._peer().rate_counters.add(
             self._hash_key(key), self._window_ns, n, rate=self._rate

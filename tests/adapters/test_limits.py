@@ -72,6 +72,16 @@ def test_hit_can_cost_more_than_one(limiter):
     assert not limiter.hit(TEN, "two", cost=6)
 
 
+@pytest.mark.parametrize("cost", [2**63 - 1, 10**20, 1e300, float("inf")])
+def test_huge_cost_is_rejected_as_over_the_limit(limiter, node, cost):
+    for _ in range(3):
+        assert not limiter.hit(TEN, "eve", cost=cost)
+        until(lambda: not node._runtime.peer.rate_counters._changed)
+    assert limiter.hit(TEN, "ann")
+    limiter.clear(TEN, "eve")
+    assert limiter.hit(TEN, "eve")
+
+
 def test_zero_cost_hit_consumes_no_quota(limiter):
     assert [limiter.hit(TWO, "ann", cost=cost) for cost in (0, 0, 0, 1, 0, 1, 1, 0)] == [
         True, True, True, True, True, True, False, limiter.test(TWO, "ann", cost=0),
