@@ -5,10 +5,14 @@ Every CLI command imports this module, so it depends only on the standard librar
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 from contextlib import suppress
 from pathlib import Path
+
+MAX_FILE_BYTES = 16 * 1024 * 1024
+"""The default size limit of a file that is read whole."""
 
 
 def expand_home(path: str, base: str | Path = ".") -> str:
@@ -24,14 +28,28 @@ def expand_home(path: str, base: str | Path = ".") -> str:
     return expanded if is_only_in_home else path
 
 
+def read_bytes(path: str | Path, max_bytes: int = MAX_FILE_BYTES) -> bytes:
+    """Read a whole file, device or pipe.
+
+    Raises:
+        OSError: The file cannot be read, or is larger than `max_bytes`.
+    """
+    # Limit the read instead of checking the size, because a device or a pipe may be endless.
+    with open(path, "rb") as file:
+        content = file.read(max_bytes + 1)
+    if len(content) > max_bytes:
+        raise OSError(errno.EFBIG, f"it is larger than {max_bytes:,} bytes", os.fspath(path))
+    return content
+
+
 def read_text(path: str | Path) -> str:
     """Read a file in UTF-8, or in the UTF-16 that Windows PowerShell writes.
 
     Raises:
-        OSError: The file cannot be read, or is not text.
+        OSError: The file cannot be read, is too large, or is not text.
     """
     try:
-        content = Path(path).read_bytes()
+        content = read_bytes(path)
         text = content.decode(json.detect_encoding(content))
     except ValueError:
         text = "\0"

@@ -7,6 +7,7 @@ import re
 import sys
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import closing
+from io import BufferedReader
 from typing import Any
 
 from coterie.agent.client import AgentUnreachableError, Client
@@ -18,7 +19,7 @@ from coterie.cli.subcommands.common import (
     require_parameter,
     show,
 )
-from coterie.node.errors import NodeError
+from coterie.node.errors import BackupError, NodeError
 from coterie.node.storage.atomic_file import AtomicFile
 
 BACKUP_TIMEOUT_SECONDS = 600.0
@@ -28,8 +29,10 @@ backup of the same size.
 
 RESPONSE_MARGIN_SECONDS = 1.0
 
-SHARDED_HEADER = b"coterie backup 2\n"
-"""The start of a backup with sharded maps. Importing it from the node would slow down startup."""
+MAGIC = b"coterie backup "
+"""The start of every backup. Importing it from the node would slow down startup."""
+
+SHARDED_HEADER = MAGIC + b"2\n"
 
 MANIFEST_ENTRIES = re.compile(rb"manifest entries=(\d+);")
 """The number of entries, in the manifest that agents after release 0.4.0 write."""
@@ -135,6 +138,10 @@ def run_restore(args: argparse.Namespace) -> int:
         open(args.file, "rb") if args.file != "-" else sys.stdin.buffer as file,
         client(args) as agent,
     ):
+        # An older agent or a proxy would store the entire upload before the agent refuses it.
+        if isinstance(file, BufferedReader) and not MAGIC.startswith(file.peek()[: len(MAGIC)]):
+            remedy = "use a file written by `coterie backup`"
+            raise BackupError("invalid backup file", why="it has no backup header", remedy=remedy)
         if args.only or args.overwrite or args.dry_run:
             require_parameter(agent, "/v1/restore", "dry_run", "--only, --overwrite or --dry-run")
         query = {name: "true" for name in RESTORE_FLAGS if getattr(args, name)} | {"report": "true"}

@@ -52,6 +52,7 @@ SHARDED_FORMAT_VERSION = 2
 MAGIC = b"coterie backup "
 HEADER = MAGIC + b"%d\n" % FORMAT_VERSION
 SHARDED_HEADER = MAGIC + b"%d\n" % SHARDED_FORMAT_VERSION
+MAX_HEADER_BYTES = len(HEADER) + 20
 
 LENGTH = struct.Struct(">I")
 HASH_BYTES = 32
@@ -90,23 +91,29 @@ def _mac_chunk(prefix_hash: bytes, key: bytes) -> bytes:
     return LENGTH.pack(len(chunk)) + chunk
 
 
+def read_header(file: BinaryIO) -> bytes:
+    """Read and return the header, or raise `BackupError` unless it is that of a known format."""
+    line = file.readline(MAX_HEADER_BYTES)
+    if line in (HEADER, SHARDED_HEADER):
+        return line
+    if line and (HEADER.startswith(line) or SHARDED_HEADER.startswith(line)):
+        raise damaged("the file is truncated")
+    version = line.removeprefix(MAGIC).strip()
+    if line.startswith(MAGIC) and version.isdigit():
+        readable = f"formats {FORMAT_VERSION} and {SHARDED_FORMAT_VERSION}"
+        why = f"it has format {int(version)}, and this release reads {readable}"
+        raise BackupError("cannot read the backup", why=why, remedy="upgrade coterie")
+    remedy = "use a file written by `coterie backup`"
+    raise BackupError("invalid backup file", why="it has no backup header", remedy=remedy)
+
+
 def verify(file: BinaryIO, keys: Collection[bytes] = ()) -> bool:
     """Verify a backup file, and return whether its MAC is valid for one of `keys`.
 
     Raises `BackupError` unless the file is exactly one intact backup in a known format.
     """
     file.seek(0)
-    line = file.readline(len(HEADER) + 20)
-    if line not in (HEADER, SHARDED_HEADER):
-        if line and (HEADER.startswith(line) or SHARDED_HEADER.startswith(line)):
-            raise damaged("the file is truncated")
-        version = line.removeprefix(MAGIC).strip()
-        if line.startswith(MAGIC) and version.isdigit():
-            readable = f"formats {FORMAT_VERSION} and {SHARDED_FORMAT_VERSION}"
-            why = f"it has format {int(version)}, and this release reads {readable}"
-            raise BackupError("cannot read the backup", why=why, remedy="upgrade coterie")
-        remedy = "use a file written by `coterie backup`"
-        raise BackupError("invalid backup file", why="it has no backup header", remedy=remedy)
+    line = read_header(file)
     digest = blake2b(line, digest_size=HASH_BYTES)
     # Keep the hash state before and after the last chunk, which may be the MAC.
     after_last = digest.copy()

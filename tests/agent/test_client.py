@@ -1,37 +1,18 @@
 """Tests for the HTTP client, using minimal servers that misbehave."""
 
 import socket
-import threading
 from itertools import islice
 from pathlib import Path
 
 import pytest
 
 from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
-
-
-def serve_once(listener: socket.socket, response: bytes) -> threading.Thread:
-    """Accept one connection, send `response` to its first request, and close the connection."""
-
-    def run() -> None:
-        connection, _ = listener.accept()
-        with connection:
-            while b"\r\n\r\n" not in connection.recv(65536):
-                pass
-            connection.sendall(response)
-
-    thread = threading.Thread(target=run, daemon=True)
-    thread.start()
-    return thread
+from tests.agent.mock_servers import serve_once, url
 
 
 def http_response(body: bytes, status: str = "200 OK") -> bytes:
     head = f"HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {len(body)}\r\n\r\n"
     return head.encode() + body
-
-
-def url(listener: socket.socket) -> str:
-    return f"http://127.0.0.1:{listener.getsockname()[1]}"
 
 
 @pytest.mark.parametrize("body", [b"<html>", b"[]", b"", b"\xff"])
@@ -131,3 +112,29 @@ def test_unreachable_error_includes_default_port():
     for address in ("http://127.0.0.1", "http://127.0.0.1/", "http://127.0.0.1:7848"):
         unreachable = str(Client(address)._unreachable_error(ConnectionRefusedError()))
         assert unreachable.startswith("cannot reach http://127.0.0.1:7848 ")
+
+
+@pytest.mark.parametrize("scheme", ["https", "HTTPS", "Https", " https", "ht\ttps"])
+def test_any_spelling_of_https_uses_tls(scheme):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = url(listener).replace("http", scheme)
+        with pytest.raises(AgentUnreachableError):
+            Client(address, token="secret", timeout=0.05).get("v1", "status")
+        with listener.accept()[0] as connection:
+            assert connection.recv(2) == b"\x16\x03", "the start of a TLS handshake"
+
+
+@pytest.mark.parametrize(
+    ("method", "rest"),
+    [
+        (Client.download, b"Content-Length: 99\r\n\r\nup 1\n"),
+        (Client.stream, b"Content-Length: 99\r\n\r\ndata: 1\n\n"),
+        (Client.stream, b"Connection: close\r\n\r\ndata: 1\n\ndata: 2"),
+    ],
+)
+def test_truncated_response_of_a_proxy_raises(method, rest):
+    with socket.create_server(("127.0.0.1", 0)) as listener, Client(url(listener)) as client:
+        thread = serve_once(listener, b"HTTP/1.1 200 OK\r\n" + rest)
+        with pytest.raises(AgentUnreachableError, match="cut off"):
+            list(method(client, "metrics"))
+        thread.join()

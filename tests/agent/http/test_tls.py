@@ -11,6 +11,7 @@ import sys
 import time
 from contextlib import closing
 from http.client import HTTPSConnection
+from threading import Thread
 
 import pytest
 import trio
@@ -27,6 +28,7 @@ from tests.agent.diagnosis.other_processes import hide_agents_of_other_tests  # 
 from tests.agent.http.elsewhere import ADDRESSES, run_outside_agent_network
 from tests.agent.http.served import served
 from tests.cli.running import run
+from tests.marks import linux_only
 from tests.namespaces import networks
 
 
@@ -296,3 +298,15 @@ def test_remote_operator_needs_token_and_trusted_ca(issuer, tmp_path):
     assert "the token 'ops' has scope read, but admin is required" in forbidden
     assert "bearer token; try: pass --token-file FILE or set COTERIE_TOKEN" in unknown
     assert "certificate" in untrusted
+
+
+@linux_only
+def test_client_reads_its_certificates_from_pipes(issuer, tmp_path):
+    client = make_cert(issuer, "client", host="DNS:client")
+    files = {"ca": issuer.cert, "cert": client.cert, "key": client.key}
+    pipes = {name: tmp_path / f"{name}.pipe" for name in files}
+    for name, pipe in pipes.items():
+        os.mkfifo(pipe)
+        Thread(target=pipe.write_bytes, args=[files[name].read_bytes()], daemon=True).start()
+    context = Client("https://127.0.0.1", **pipes)._connection._context
+    assert len(context.get_ca_certs()) == 1

@@ -6,16 +6,18 @@ import http.client
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 
 import pytest
 
-from coterie.agent.client import AgentUnreachableError, Client
+from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
 from coterie.agent.http.requests.bodies import MAX_BODY_BYTES
 from tests.agent.clusters import UNUSED_ADDRESS, Cluster
 from tests.agent.http.calling import http_request
-from tests.cli.running import run_failing, run_ok, run_reporting
+from tests.agent.mock_servers import serve_once, url
+from tests.cli.running import run, run_failing, run_ok, run_reporting
 from tests.waiting import until
 
 COTERIE = [sys.executable, "-m", "coterie.cli.command"]
@@ -67,6 +69,8 @@ def test_backup_and_restore_errors_are_one_line(agent, capsys, tmp_path):
     assert "is not a regular file" in run_failing(capsys, 1, "backup", str(tmp_path))
     unreachable = ["--agent", UNUSED_ADDRESS]
     assert "cannot reach" in run_failing(capsys, 3, "backup", str(tmp_path / "new"), *unreachable)
+    assert "no backup header" in run_failing(capsys, 1, "restore", "/dev/zero", *unreachable)
+    wrong.write_text("coterie backup 1\n")
     assert "cannot reach" in run_failing(capsys, 3, "restore", str(wrong), *unreachable)
     assert [path.name for path in tmp_path.iterdir()] == ["wrong"]
 
@@ -92,6 +96,32 @@ def test_restore_route_rejects_invalid_requests(agent):
         == 403
     )
     assert http_request(agent, "GET", "/v1/restore")[0] == 405
+
+
+def test_restore_route_refuses_a_wrong_header_before_the_upload_ends(agent):
+    with open("/dev/zero", "rb") as endless, pytest.raises(AgentProblemError, match="no backup"):
+        agent.client.upload(endless, "v1", "restore")
+
+
+@pytest.mark.parametrize("framing", ["length", "chunked", "close", "length of the fragment"])
+def test_truncated_backup_never_replaces_the_file(agent, capsys, tmp_path, framing):
+    path = tmp_path / "backup"
+    run_reporting(capsys, "backup", str(path))
+    good = path.read_bytes()
+    for size in (0, 17, len(good) - 1, len(good)):
+        head, end = {
+            "length": (b"Content-Length: %d\r\n\r\n" % len(good), b""),
+            "chunked": (b"Transfer-Encoding: chunked\r\n\r\n%x\r\n" % len(good), b"\r\n0\r\n\r\n"),
+            "close": (b"Connection: close\r\n\r\n", b""),
+            "length of the fragment": (b"Content-Length: %d\r\n\r\n" % size, b""),
+        }[framing]
+        is_complete = size == len(good)
+        response = b"HTTP/1.1 200 OK\r\n" + head + good[:size] + (end if is_complete else b"")
+        with socket.create_server(("127.0.0.1", 0)) as proxy:
+            thread = serve_once(proxy, response)
+            assert (run("backup", str(path), "--agent", url(proxy)) == 0) == is_complete
+            thread.join()
+        assert [each.read_bytes() for each in tmp_path.iterdir()] == [good]
 
 
 def test_restore_route_rejects_an_unknown_parameter(agent, capsys, tmp_path):
