@@ -12,6 +12,7 @@ from coterie.node.local_group.runtime_dirs import (
     is_private,
     network_namespace,
 )
+from coterie.node.user_files import read_bytes
 
 PROBE_TIMEOUT_SECONDS = 1.0
 
@@ -54,6 +55,6 @@ def registered_processes() -> Iterator[tuple[str, str]]:
         for slot in sorted(parent.glob("*/[0-9]*")):
             with suppress(OSError, ValueError):
                 if is_private(slot.parent):
-                    address, namespace = slot.read_text("ascii").split()
+                    address, namespace = read_bytes(slot).decode("ascii").split()
                     if namespace == network_namespace():
                         yield slot.parent.name, address

@@ -9,6 +9,7 @@ from pathlib import Path
 from coterie.cli import signals
 from coterie.node.errors import NodeError
 from coterie.node.storage.atomic_file import AtomicFile, sync_file
+from coterie.node.user_files import MAX_FILE_BYTES, read_bytes
 
 NEW_FILE_MODE = 0o644
 
@@ -31,7 +32,7 @@ def check_destination(path: Path) -> None:
 
 
 def has_content(path: Path, content: bytes) -> bool:
-    return path.is_file() and path.read_bytes() == content
+    return path.is_file() and path.stat().st_size == len(content) and path.read_bytes() == content
 
 
 def write(path: Path, content: bytes) -> None:
@@ -67,7 +68,7 @@ def _replace_atomically(
 
 def _write_in_place(path: Path, content: bytes) -> None:
     """Overwrite a file that cannot be replaced. If writing fails, restore the old content."""
-    previous = path.read_bytes()
+    previous = read_bytes(path, len(content) + MAX_FILE_BYTES)
     # Block termination signals, so that they cannot leave the file half written.
     with signals.blocked(TERMINATION_SIGNALS), path.open("r+b", buffering=0) as file:
         try:

@@ -16,6 +16,7 @@ from pathlib import Path
 import trio
 
 from coterie.node.network.seeds import Resolver
+from coterie.node.user_files import read_bytes
 
 HOSTS_FILE = Path("/etc/hosts")
 """The hosts file, which system resolvers also consult first."""
@@ -82,7 +83,7 @@ def resolve_locally(host: str) -> list[str]:
 def _read_hosts_file(path: Path, *_: int) -> dict[str, list[str]]:
     """Parse a hosts file into addresses by name. The extra arguments are keys for the cache."""
     addresses: dict[str, list[str]] = {}
-    for line in path.read_text(errors="replace").splitlines():
+    for line in read_bytes(path).decode(errors="replace").splitlines():
         address, *names = line.partition("#")[0].split() or [""]
         try:
             address = str(ip_address(address))

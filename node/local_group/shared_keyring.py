@@ -19,6 +19,7 @@ from nacl.secret import SecretBox
 
 from coterie.gossip import Address
 from coterie.node.local_group.runtime_dirs import network_namespace
+from coterie.node.user_files import read_bytes
 
 
 class SharedKeyring:
@@ -49,7 +50,7 @@ class SharedKeyring:
         names = map(_file_name, others)
         for path in [directory / name for name in names for directory in self._directories()]:
             with suppress(OSError, ValueError, TypeError, msgpack.UnpackException):
-                for encrypted in msgpack.unpackb(path.read_bytes()):
+                for encrypted in msgpack.unpackb(read_bytes(path)):
                     with suppress(CryptoError):
                         yield _box(secret).decrypt(encrypted)
 

@@ -14,6 +14,7 @@ import os
 import re
 import sys
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import closing
 from math import inf
 from pathlib import Path
@@ -25,6 +26,7 @@ from coterie.sim.cli.run import REFRESH_SECONDS, write_status
 from coterie.sim.errors import SimError, format_violation
 from coterie.sim.invariants.catalog import INVARIANT_DESCRIPTIONS
 from coterie.sim.plans.plan import VERSION
+from coterie.sim.plans.saved_plans import MAX_FILE_BYTES
 from coterie.sim.search.coverage import missing_marks
 from coterie.sim.search.sweep import (
     Row,
@@ -157,13 +159,11 @@ class Sweep:
         """Load earlier results from `path`. Raise `SimError` if it is not a results file."""
         if not path.exists():
             return
-        try:
-            data = path.read_bytes()
-        except OSError as error:
-            raise SimError(f"{path}: cannot be read ({error.strerror or error})") from None
-        *lines, last = data.split(b"\n")
-        truncated = is_truncated(last)
-        for number, line in enumerate([*lines, last] if last and not truncated else lines, 1):
+        line = b"\n"
+        for number, line in enumerate(read_lines(path), 1):
+            if not line.endswith(b"\n") and is_truncated(line):
+                os.truncate(path, path.stat().st_size - len(line))
+                return
             try:
                 row = json.loads(line)
                 # These lookups also check that the required fields exist, with a numeric seed.
@@ -173,9 +173,7 @@ class Sweep:
             if version != VERSION:
                 raise SimError(f"{path}: line {number} is of version {version}, this is {VERSION}")
             self.add_row(row)
-        if truncated:
-            os.truncate(path, len(data) - len(last))
-        elif last:
+        if not line.endswith(b"\n"):
             with path.open("ab") as file:
                 file.write(b"\n")
 
@@ -239,6 +237,18 @@ class Sweep:
             "seeds_per_second": round(rate, 1),
             "interrupted": self.interrupted,
         }
+
+
+def read_lines(path: Path) -> Iterator[bytes]:
+    """Yield the lines of a results file, which may be too large to read whole."""
+    try:
+        with path.open("rb") as file:
+            while line := file.readline(MAX_FILE_BYTES + 1):
+                if len(line) > MAX_FILE_BYTES:
+                    raise SimError(f"{path}: has a line of more than {MAX_FILE_BYTES} bytes")
+                yield line
+    except OSError as error:
+        raise SimError(f"{path}: cannot be read ({error.strerror or error})") from None
 
 
 def is_truncated(line: bytes) -> bool:
