@@ -38,6 +38,7 @@ class ConnectionLock:
     def __init__(self, path: Path, span: range) -> None:
         self._span = span
         self._file = open(path, "rb", buffering=0)  # noqa: SIM115
+        self.is_held = False
         self._set(fcntl.F_RDLCK)
 
     def release(self) -> None:
@@ -53,3 +54,4 @@ class ConnectionLock:
             request = FLOCK.pack(lock_type, os.SEEK_SET, self._span.start, len(self._span), 0)
             with suppress(OSError):
                 fcntl.fcntl(self._file, F_OFD_SETLK, request)
+                self.is_held = lock_type != fcntl.F_UNLCK

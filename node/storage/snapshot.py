@@ -14,6 +14,7 @@ from pathlib import Path
 from coterie.node.storage.disk import OPEN_TIMEOUT_SECONDS
 from coterie.node.storage.encryption import DiskKey, find_key
 from coterie.node.storage.files import DATABASE_FILE, WAL_FILE
+from coterie.node.storage.inherited_connections import close_inherited_connection
 from coterie.node.storage.records import (
     MAX_ROWS_PER_STATEMENT,
     batches,
@@ -31,6 +32,7 @@ def read_snapshot(
     Raises `OSError` or `sqlite3.Error` if the database cannot be read.
     """
     path, wal = (directory / DATABASE_FILE).absolute(), directory / WAL_FILE
+    close_inherited_connection(path)
     modified_at = path.stat().st_mtime_ns
     if not wal.exists():
         # An ordinary reader would leave a WAL behind in a closed database. An immutable reader

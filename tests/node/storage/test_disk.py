@@ -188,6 +188,43 @@ async def test_forked_child_does_not_delete_the_wal_on_exit(tmp_path):
         await disk.flush()
 
 
+TAKEOVER = """
+import os, signal, sys, trio
+from pathlib import Path
+from coterie.node.storage.disk import Disk
+from coterie.node.threaded import process  # forgets trio's worker threads in a child
+
+def commit(key):
+    disk = Disk(Path(sys.argv[1]))
+    trio.run(disk.write, {key: b""})
+    return disk
+
+def commit_and_crash(key):
+    disk = commit(key)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+disk = commit(b"parent")
+reader, writer = os.pipe()
+if not os.fork():
+    os.read(reader, 1)
+    commit_and_crash(b"heir")
+disk.close()
+if not os.fork():
+    commit_and_crash(b"other")
+os.wait()
+os.write(writer, b"!")
+os.wait()
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs open file description locks")
+def test_forked_child_takes_over_the_database_of_its_parent(tmp_path):
+    """Closing the inherited connection must not delete the WAL that another process has left."""
+    subprocess.run([sys.executable, "-c", TAKEOVER, tmp_path], check=True, timeout=60)
+    with closing(Disk(tmp_path)) as disk:
+        assert disk.recovered.keys() == {b"parent", b"other", b"heir"}
+
+
 def test_directory_cannot_be_opened_twice(tmp_path: Path) -> None:
     first = Disk(tmp_path)
     with pytest.raises(StartError, match="another process is using it"):
