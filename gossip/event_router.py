@@ -120,7 +120,7 @@ class EventRouter(PeerHooks):
         """Return the extensions of the claim with which this member refutes its own failure."""
         return self.components.key_rotation.rotated_extensions(now)
 
-    def on_renamed(self, rival: Address, now: int) -> None:
+    def on_renamed(self, rival: Address | None, now: int) -> None:
         components = self.components
         components.identity_changes.after_rename("renamed", rival, now)
         # The new name may have belonged to a failed member.

@@ -94,8 +94,8 @@ class PeerHooks(Protocol):
     def extensions_after_failure(self, now: int) -> bytes:
         """Return the `Claim.extensions` to use when this member refutes a failure declaration."""
 
-    def on_renamed(self, rival: Address, now: int) -> None:
-        """Handle this member's rename after a name conflict with the process at `rival`."""
+    def on_renamed(self, rival: Address | None, now: int) -> None:
+        """Handle this member's rename. `rival` is the process that had the same name, if any."""
 
     def on_leave_complete(self) -> None:
         """Handle the completion of this member's leave."""

@@ -52,6 +52,9 @@ CHILD_ENTRY_POINTS = frozenset(
 POOL_MODULES = ("multiprocessing.pool", "concurrent.futures.process", "loky.process_executor")
 """The modules that have the main functions of pool workers."""
 
+NAME_MARK = "coterie member "
+"""Precedes a name that `record_member` has recorded, so that it can be found in a pickle."""
+
 CELERY_DEFAULT_START_SECONDS = 4.0
 
 CELERY_START_SECONDS = 120.0
@@ -131,9 +134,14 @@ def _is_spawned_pool_worker(frames: dict[str, FrameType]) -> bool:
     # The workers of `concurrent.futures` have ordinary names. Their pickle, which is either unread
     # or partly loaded, begins with a queue of a class that only they use.
     if "multiprocessing.spawn.prepare" in frames:
-        return b"_SafeQueue" in frames["multiprocessing.spawn._main"].f_locals["from_parent"].peek()
+        return b"_SafeQueue" in _unread_pickle(frames)
     queue_class = getattr(sys.modules.get("concurrent.futures.process"), "_SafeQueue", None)
     return queue_class is not None and queue_class in map(type, gc.get_referrers(queue_class))
+
+
+def _unread_pickle(frames: dict[str, FrameType]) -> bytes:
+    """Return the start of the pickled `Process` object, while a child imports the main module."""
+    return bytes(frames["multiprocessing.spawn._main"].f_locals["from_parent"].peek())
 
 
 def _current_process() -> Any:
@@ -151,27 +159,46 @@ def is_importing() -> bool:
 # on to its children under every start method.
 
 
-def record_member(application: str, *, is_own: bool = True) -> Callable[[], None]:
+def record_member(application: str, name: str = "", *, is_own: bool = True) -> Callable[[], None]:
     """Tell pool workers that `application` has a member here. Return a function that undoes it.
 
-    `is_own` is False if the member runs in a host agent instead of this process.
+    `name` is the member's configured name. `is_own` is False if the member runs in a host agent
+    instead of this process.
     """
     settings = _current_process()._config
-    key = "coterie", application, os.urandom(8)
+    key = "coterie", application, os.urandom(8), f"{NAME_MARK}{name!r}"
     settings[key] = os.getpid() if is_own else 0
     return lambda: settings.pop(key, None)
 
 
 def has_member_in_parent(application: str | None) -> bool:
     """Return whether the parent of this pool worker runs a member of `application`."""
-    process = _current_process()
-    if getattr(process, "_inheriting", False):
-        # The worker is repeating an import of its parent, which has therefore started this node.
-        return True
-    return any(
-        type(key) is tuple and key[:2] == ("coterie", application) and pid != os.getpid()
-        for key, pid in [*process._config.items()]
-    )
+    # A worker that repeats an import of its parent knows that the parent has started this node.
+    return _is_inheriting() or bool(_names_in_parent(application))
+
+
+def is_name_of_parent(application: str, name: str) -> bool:
+    """Return whether the parent of this pool worker may have configured a member with `name`."""
+    marked = f"{NAME_MARK}{name!r}"
+    if not _is_inheriting():
+        return marked in _names_in_parent(application)
+    # The records are in the pickle of the `Process` object, which can be searched while unread.
+    frames = dict(_own_frames())
+    unread = _unread_pickle(frames) if "multiprocessing.spawn.prepare" in frames else b""
+    return NAME_MARK.encode() not in unread or marked.encode() in unread
+
+
+def _is_inheriting() -> bool:
+    """Return whether this child is still importing modules, before it gets its `Process` object."""
+    return getattr(_current_process(), "_inheriting", False)
+
+
+def _names_in_parent(application: str | None) -> list[str]:
+    return [
+        key[-1]
+        for key, pid in [*_current_process()._config.items()]
+        if type(key) is tuple and key[:2] == ("coterie", application) and pid != os.getpid()
+    ]
 
 
 # gunicorn changes its user and applies gevent's patches after the fork.

@@ -78,9 +78,9 @@ class IdentityChanges:
         self._services = services
 
     def after_rename(
-        self, kind: WarningKind, rival: Address, now: int, *, has_new_name: bool = True
+        self, kind: WarningKind, rival: Address | None, now: int, *, has_new_name: bool = True
     ) -> None:
-        """Notify the components of a new name or key after a conflict with `rival`, and warn."""
+        """Notify the components of a new name or key, and warn of any conflict with `rival`."""
         self._inbox.on_renamed()
         self._persistence.rename(self._membership.me.name)
         self._quorum.expect_self()
@@ -89,6 +89,8 @@ class IdentityChanges:
         if has_new_name and (self._shared.readiness.ready or kind == "cloned"):
             self._broadcasts.on_renamed(now)
         self._readiness_check.on_renamed(now)
+        if rival is None:
+            return
 
         def warn(now: int) -> None:
             self._warnings.warn(kind, now, rival, self._membership.me.name)

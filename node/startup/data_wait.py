@@ -80,7 +80,8 @@ class DataWait:
             # Reading the member table normally discards the held events. Keep them after a wait for
             # a counter lane, because programs may rely on receiving them in that case.
             subscribers.first_events.survives_reads = is_awaiting_lane
-        if self._options.ignores_data_dir:
+        # A pool worker that is alone opens the data directory after all.
+        if self._options.ignores_data_dir and not self._options.needs_remote_disk:
             _warn_if_observer_is_alone(peer)
 
     async def _wait_for_data(self, peer: gossip.Peer, local_startup: LocalStartup) -> None:

@@ -21,6 +21,10 @@ class StartOptions:
         """Whether `Node.owner` may choose this member. False in a process that only stores data."""
         self.waits_for_data = True
         """Whether the start waits for the cluster's data. An agent serves health checks instead."""
+        self.needs_remote_disk = False
+        """Whether a write is saved only once another member has committed it, as in a pool worker
+        that has left its `data_dir` unused.
+        """
         self.parent_keyring: bytes | None = None
         """The keyring of the node that forked or started this one, if any."""
 

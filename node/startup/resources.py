@@ -39,6 +39,8 @@ class Resources:
         self.fork_directories: SharedDataDir | None = None
         """Without a group, the subdirectories that forked children use in the data directory."""
         self.disk: Disk | None = None
+        self.storage_member_disk: Disk | None = None
+        """The disk of the member that stores a pool worker's shards (`threaded/promotion.py`)."""
 
     @property
     def shared_dir(self) -> SharedDataDir | None:

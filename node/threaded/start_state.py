@@ -17,6 +17,8 @@ class StartState:
     """Whether the start was deferred. This stays true after the first call."""
     is_inherited: bool = False
     """Whether an ancestor of this process has started the node."""
+    is_imported: bool = False
+    """Whether the node counts as inherited only because this pool worker started it on import."""
     is_stop_requested: bool = False
     """Whether `stop` was called after the last `start`. This cancels a deferred start."""
     is_rejoining: bool = False
@@ -34,9 +36,9 @@ class StartState:
 
     def defer_in_pool_worker(self) -> None:
         """Defer the start in a worker that repeats the import that started its parent's node."""
-        self.is_deferred = self.is_inherited = True
+        self.is_deferred = self.is_inherited = self.is_imported = True
 
     def on_fork(self, *, is_inherited: bool, rejoins: bool) -> None:
         """Replace the parent's state in a forked child. A request to stop remains in force."""
-        self.is_inherited = is_inherited
+        self.is_inherited, self.is_imported = is_inherited, False
         self.is_deferred = self.is_rejoining = rejoins

@@ -93,6 +93,13 @@ for settings in ({"join": join}, {"join": join, "data_dir": "data"}, {}):
 print(json.dumps([len(names), roles]))
 """
 
+POLLING_MASTER = """
+import sys
+from shared import count_keys
+
+sys.exit(count_keys() + count_keys())
+"""
+
 SERVER = """
 import os
 from celery import Celery
@@ -111,7 +118,8 @@ def app(environ, respond):
 @pytest.fixture
 def python(tmp_path, application):
     """Return a context manager that runs Python beside the programs above."""
-    for name, source in {"shared": SHARED, "pools": POOLS, "server": SERVER}.items():
+    sources = {"shared": SHARED, "pools": POOLS, "server": SERVER, "polling_master": POLLING_MASTER}
+    for name, source in sources.items():
         (tmp_path / f"{name}.py").write_text(source)
 
     @contextmanager
@@ -183,6 +191,14 @@ def test_workers_of_a_server_own_all_keys_and_keep_the_setup(python, application
 
         until(lambda: len(node.members()) == 3 + idle, 90)
         until(have_workers_all_keys)
+
+
+def test_mine_warns_once_in_a_master(python):
+    command = f"gunicorn --preload --bind 127.0.0.1:{reserve_port()} polling_master:app"
+    with python("-m", *command.split()) as process:
+        _, errors = process.communicate(timeout=90)
+    assert process.returncode == 0
+    assert errors.count("post_worker_init") == 1
 
 
 def test_preloaded_gevent_workers_are_rejected(python):
