@@ -10,12 +10,13 @@ P1. Between two faults, the cluster recovers. Only the operations in `ACCIDENTS`
 P2. A kill needs another host that is ready, or data directories that outlive their processes.
 P3. A pause, an outage or the downtime of a host ends before a starting member gives up on its
     cluster (DATA-9). In the longer `partition`, a process restarts only if it finds its disk or
-    another member. The hosts in `join` always return.
+    another member. The hosts in `join` always return. The outage of `leave_during_outage` ends
+    before the time limit of a leave (DATA-2).
 P4. Scaling leaves two hosts and a majority of `expected`. `partition` needs an `expected` that
     covers all members. All hosts have equally many workers (SHARD-4).
 P5. Clocks are correct, and all members run this release.
-P6. Writes to one sharded key do not overlap. A key with a TTL is written once (DATA-24, SHARD-12).
-    Grow-only and bounded counters are never dropped (DATA-16).
+P6. Of the writes to one sharded key, only increments overlap. A key with a TTL is written once
+    (DATA-24, SHARD-12). Grow-only and bounded counters are never dropped (DATA-16).
 P7. A deadline is extended or cancelled only by a member that has all earlier changes to the name.
     Only quotas get concurrent deadlines. Both are read only by members that have all changes.
 P8. A recovery forces the lost members to leave, and the final erasure declares their disks gone.
@@ -37,9 +38,10 @@ A5. A member that becomes ready during a split may lack any data until the after
     may lose to concurrent puts of a member that it believes to have left (DATA-25).
     Such a member erases nothing, and restores and sharded increments do not start in a split.
 A6. Near a fault, a leave or a start need not restore the second replica, and a leaver need not pass
-    on its lanes and rights. In a split, a leaver may keep its data on its disk (DATA-2). A sharded
-    write may take `replication_lag` to reach a second host or zone.
-A7. An expiry may be off by `EXPIRY_TOLERANCE_SECONDS`. Of two writes within
+    on its lanes and rights. A sharded write may take `replication_lag` to reach a second host or
+    zone.
+A7. A read may see an expiry `EXPIRY_TOLERANCE_SECONDS` early or late. A lease is not changed from
+    that long before its deadline until `EXPIRY_PRECISION_SECONDS` after it. Of two writes within
     `TIMESTAMP_TOLERANCE_SECONDS`, either may win.
 A8. An erasure may be incomplete near a fault, or wait for members that started or stopped.
 A9. A recovery gets `WAIT_TIMEOUT_SECONDS` for each step, and so does a start.
@@ -50,6 +52,7 @@ A11. A member counts toward the copies that other members promise from `DISCOVER
 A12. Near a fault, a node may start without the data after `SEED_WAIT_SECONDS`, but is not ready.
 A13. If a deadline is set and passes during a split, a member may still read its own earlier writes
     to the name (DATA-50). It does not change that lease until the aftermath is over.
+A14. Of overlapping sharded increments, some may be lost near a start, a stop or a fault (SHARD-2).
 
 Real processes cannot be inspected at one instant, so the soak omits `promises.py`, and pauses.
 """
@@ -67,6 +70,8 @@ SEED_WAIT_SECONDS = 1.49
 COMMIT_DELAY_SECONDS = 1.0
 
 EXPIRY_TOLERANCE_SECONDS = 0.25
+
+EXPIRY_PRECISION_SECONDS = 0.002
 
 TIMESTAMP_TOLERANCE_SECONDS = 0.05
 

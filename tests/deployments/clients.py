@@ -16,9 +16,11 @@ from tests.deployments.fleet import Process
 from tests.deployments.ledger import Ledger, Write, context_of
 from tests.deployments.promises import Promises
 from tests.deployments.timeline import Timeline
+from tests.deployments.workloads.batches import Batches
 from tests.deployments.workloads.caches import Caches
 from tests.deployments.workloads.deadlines import Leases, Quotas
 from tests.deployments.workloads.erasures import Erasures
+from tests.deployments.workloads.increments import Increments
 from tests.deployments.workloads.maps import Maps
 from tests.deployments.workloads.restores import Restores
 from tests.deployments.workloads.shards import Shards
@@ -55,12 +57,24 @@ class Clients:
         self.maps, self.values, self.shards = Maps(*shared), Values(*shared), Shards(*shared)
         self.erasures, self.restores = Erasures(*shared), Restores(*shared, directory=directory)
         self._replicated = [self.maps, self.values, Caches(*shared)]
+        self._sharded = [self.shards] * self._setup.uses_shards
+        self._requests = [self._write, self._write_and_sync]
+        self._requests += [self.shards.request, self.shards.read] * self._setup.uses_shards
+        self.leases, self._batches = Leases(*shared), Batches(*shared)
         if self._setup.uses_counters:
-            self._replicated += Leases(*shared), Quotas(*shared)
+            self._replicated += self.leases, Quotas(*shared)
+            self._requests.append(self.leases.write_after_deadline)
+        # Each of these workloads is too expensive for every history.
+        if random.random() < 0.5:
+            self._requests.append(self._batches.request)
+        elif self._setup.uses_shards:
+            self._sharded.append(increments := Increments(*shared))
+            self._requests.append(increments.request)
         self._maintenance = random.choice(
             [None, self.erasures.erase_latest, self.erasures.erase_latest, self.restores.request]
         )
         self._maintenance_budget = 0
+        self._requests += [self._maintain] * bool(self._maintenance)
         self._due_at_readiness: dict[Process, list[Write]] = {}
         self._due_at_exit: dict[Process, list[Write]] = {}
         self._active_requests = 0
@@ -71,8 +85,8 @@ class Clients:
         """Write the data that exists before the first operation."""
         self.maps.fill(process)
         await self.erasures.request(process)
-        if self._setup.uses_shards:
-            await self.shards.fill(process)
+        for workload in self._sharded:
+            await workload.fill(process)
 
     def resume(self) -> None:
         """Serve requests, including a few erasures or restores, which are expensive."""
@@ -84,10 +98,9 @@ class Clients:
         await self._timeline.wait_until(lambda: not self._active_requests, "all calls return")
 
     async def check_all(self, process: Process) -> None:
-        for workload in (*self._replicated, self.restores, self.erasures):
+        others = self._batches, self.restores, self.erasures
+        for workload in (*self._replicated, *others, *self._sharded):
             await workload.check_all(process)
-        if self._setup.uses_shards:
-            await self.shards.check_all(process)
 
     # The life of a process.
 
@@ -103,12 +116,9 @@ class Clients:
                 self._timeline.fail(f"the start of {process} took {took:.1f} s")
             if self._due_at_readiness[process]:
                 self.maps.check_start(process)
-        requests = [self._write, self._write_and_sync]
-        requests += [self.shards.request, self.shards.read] * self._setup.uses_shards
-        requests += [self._maintain] * bool(self._maintenance)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._await_readiness, process)
-            for request in requests:
+            for request in self._requests:
                 nursery.start_soon(self._repeat, request, process)
             await process.stop_requested.wait()
             nursery.cancel_scope.cancel()
@@ -116,6 +126,8 @@ class Clients:
         self.maps.write_before_exit(process)
         if self._random.random() < 0.5:
             self.values.change_all(process)
+        if self._setup.uses_counters:
+            self.leases.create(process)
         context = context_of(process)
         writes = self.ledger.writes_of(process) if process.is_observer else self.ledger.writes
         self._due_at_exit[process] = [write for write in writes if write.is_in(context)]
@@ -192,9 +204,10 @@ class Clients:
             await self.erasures.request(process)
 
     async def sync(self, process: Process, acks) -> None:
-        """Wait for the writes of `process`, and check and record the acknowledgment."""
+        """Wait for all writes that `process` has seen, and check and record the acknowledgment."""
         timeline, began, partition = self._timeline, current_time(), self.partition
-        writes = self.ledger.writes_of(process)
+        context = context_of(process)
+        writes = [write for write in self.ledger.writes if write.dots and write.is_in(context)]
         if isinstance(acks, int):
             acks = min(acks, self._setup.size)
         try:
@@ -207,7 +220,7 @@ class Clients:
         await trio.lowlevel.checkpoint_if_cancelled()
         timeline.counts["acknowledged syncs"] += 1
         copies = self._count_promised_copies(process, acks, began)
-        if writes := [write for write in writes if write.dots]:
+        if writes:
             self.promises.check_sync(process, acks, writes, copies, began)
         for write in writes if copies else ():
             write.acknowledge(copies)

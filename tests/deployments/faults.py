@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from random import Random
 
 import trio
@@ -11,7 +12,9 @@ from tests.deployments.fleet import Process
 from tests.deployments.orchestrator import Orchestrator
 from tests.deployments.timeline import Timeline
 
-FAULTS = ("kill", "lost_host", "lost_disk", "outage", "pause")
+INTERRUPTIONS = ("outage", "broken_link", "pause")
+
+FAULTS = ("kill", "lost_host", "lost_disk", *INTERRUPTIONS)
 
 DELAYS_SECONDS = (0.003, 0.03, 0.3, 2)
 """The scales of the time between a step of an operation and the fault."""
@@ -41,8 +44,9 @@ class Injector:
         if not members or (fault == "lost_disk" and self._orchestrator.is_shutting_down):
             members = [*places.values()]
         expendable = [p for p in members if self._setup.is_durable or self._has_other_host(p.host)]
-        if fault in ("outage", "pause") or not expendable:
-            await self._interrupt(random.choice(members), is_pause=fault == "pause")
+        if fault in INTERRUPTIONS or not expendable:
+            leavers = [each for each in members if each not in self._fleet.running]
+            await self._interrupt(random.choice(members + leavers * len(members)), fault)
             return
         victims = [random.choice(expendable)]
         if fault == "lost_host":
@@ -53,19 +57,28 @@ class Injector:
         others = (self._fleet.on(other) for other in self._fleet.hosts() if other != host)
         return any(all(each.is_ready for each in processes) for processes in others)
 
-    async def _interrupt(self, victim: Process, *, is_pause: bool) -> None:
-        seconds = self._random.choice(DURATIONS_SECONDS)
-        hosts = [victim.host]
-        if self._random.random() < 0.3:
+    async def _interrupt(self, victim: Process, fault: str) -> None:
+        fleet, seconds = self._fleet, self._random.choice(DURATIONS_SECONDS)
+        hosts, others = {victim.host}, [host for host in fleet.hosts() if host != victim.host]
+        cut = partial(fleet.isolate, hosts)
+        what = f"outage of the host {victim.host}"
+        if fault == "pause":
+            what = f"pause of {victim}"
+        elif fault == "broken_link" and others:
+            # Third members then have writes that the two hosts cannot send to each other.
+            other = self._random.choice(others)
+            cut = partial(fleet.cut, hosts, {other})
+            what = f"broken link between the hosts {victim.host} and {other}"
+        elif self._random.random() < 0.3:
             # This separates the new hosts of a rollout from the old ones.
-            hosts = sorted({each.host for each in self._fleet.alive if each.host >= victim.host})
-        what = f"pause of {victim}" if is_pause else f"outage of the hosts {hosts}"
+            hosts.update(each.host for each in fleet.alive if each.host > victim.host)
+            what = f"outage of the hosts {sorted(hosts)}"
         is_split = seconds > MAX_BRIEF_FAULT_SECONDS
         with self._timeline.fault(f"{what} for {seconds} s", is_split=is_split):
-            if is_pause:
-                await self._fleet.pause([victim], seconds)
+            if fault == "pause":
+                await fleet.pause([victim], seconds)
             else:
-                heal = self._fleet.isolate(hosts)
+                heal = cut()
                 await trio.sleep(seconds)
                 heal()
 

@@ -107,6 +107,11 @@ class Fleet(ABC):
             process.program_scope.cancel()
             self._send_kill(process)
 
+    def isolate(self, hosts: Iterable[int]) -> Callable[[], object]:
+        """Cut `hosts` off from all other hosts. Return a function that heals this."""
+        inside = {*hosts}
+        return self.cut(inside, {*range(MAX_HOSTS)} - inside)
+
     async def _run_program(self, process: Process, node: Node) -> None:
         if not process.is_killed:
             with process.program_scope:
@@ -129,8 +134,8 @@ class Fleet(ABC):
         """Make the next process in this place start with an empty data directory."""
 
     @abstractmethod
-    def isolate(self, hosts: Iterable[int]) -> Callable[[], object]:
-        """Drop all datagrams between `hosts` and other hosts. Return a function that heals this."""
+    def cut(self, hosts: set[int], others: set[int]) -> Callable[[], object]:
+        """Drop all datagrams between `hosts` and `others`. Return a function that heals this."""
 
     @abstractmethod
     def _send_kill(self, process: Process) -> None: ...

@@ -24,21 +24,13 @@ from tests.deployments.clients import Clients
 from tests.deployments.operations import Operator
 from tests.deployments.setups import Setup
 from tests.deployments.simulated_fleet import SimulatedFleet, current_process
+from tests.deployments.thresholds import draw_thresholds
 from tests.deployments.timeline import STEP_MARK, Timeline
 
 OPERATIONS_PER_HISTORY = (1, 1, 2)
 
 FULL_SIZE_EVERY = 10
 """One history in this many has more members, and the product's own thresholds."""
-
-SMALL_THRESHOLDS = {
-    "gossip.sharding.shard_numbers.SHARDS": 16,
-    "gossip.sharding.writer_table.MIN_SHARDS_PER_WRITER": 2,
-    "gossip.counters.archived_parts.ARCHIVE_DELAY_NS": 500_000_000,
-    "gossip.replication.baselines.MAX_CONTEXT_WIDTH": 1,
-    "gossip.replication.pull_responses.MIN_OVERWRITES_FOR_COMPACTION": 16,
-}
-"""With these values, a short history compacts its metadata several times. No promise needs them."""
 
 
 @dataclass
@@ -108,10 +100,11 @@ def _patch_product(history: History) -> Iterator[None]:
         await trio.lowlevel.checkpoint()
         return function(*arguments)
 
+    thresholds = draw_thresholds(Random(f"thresholds {history.seed}"))
     replacements = {
         "node.concurrency.worker_threads.run_in_thread": run_inline,
         "node.coordination.replicated_cache.token_bytes": Random(history.seed).randbytes,
-        **(SMALL_THRESHOLDS if history.setup.is_small else {}),
+        **(thresholds if history.setup.is_small else {}),
     }
     with ExitStack() as patches:
         for name, value in replacements.items():

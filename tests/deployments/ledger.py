@@ -12,7 +12,11 @@ from coterie.crdt import CausalContext
 from coterie.crdt.core.context import Span
 from coterie.node import internal_api
 from coterie.node.coordination.handles import runtime_of
-from tests.deployments.allowances import EXPIRY_TOLERANCE_SECONDS, TIMESTAMP_TOLERANCE_SECONDS
+from tests.deployments.allowances import (
+    EXPIRY_PRECISION_SECONDS,
+    EXPIRY_TOLERANCE_SECONDS,
+    TIMESTAMP_TOLERANCE_SECONDS,
+)
 from tests.deployments.fleet import Process
 from tests.deployments.timeline import Timeline
 
@@ -48,6 +52,11 @@ class Write:
     @property
     def latest_expiry(self) -> float:
         return self.ended + (self.ttl or math.inf) + EXPIRY_TOLERANCE_SECONDS
+
+    @property
+    def expired_at(self) -> float:
+        """The time from which a member that knows this deadline must treat new writes as later."""
+        return self.ended + (self.ttl or math.inf) + EXPIRY_PRECISION_SECONDS
 
     def is_in(self, context: CausalContext) -> bool:
         return all(context.holds(*span) for span in self.dots)

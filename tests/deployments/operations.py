@@ -6,6 +6,7 @@ Each operation starts as soon as the processes of the previous operation are rea
 
 from __future__ import annotations
 
+from functools import partial
 from random import Random
 
 import trio
@@ -25,6 +26,7 @@ ACCIDENTS = (
     "kill_one_by_one",
     "crash_loop",
     "partition",
+    "leave_during_outage",
     "overwrite_bursts",
     "restore_lost_member",
     "restore_lost_cluster",
@@ -55,6 +57,7 @@ class Operator:
         setup, hosts = self._setup, len(self._fleet.hosts())
         names = ["rolling_restart", "surge_rollout", "blue_green", "recycle_workers"] * 2
         names += ["kill_one_by_one", "restore_lost_cluster", "overwrite_bursts", "overwrite_bursts"]
+        names += ["leave_during_outage"] * 2
         names += (
             ["blue_green"]
             * 10
@@ -122,10 +125,12 @@ class Operator:
             await trio.sleep(2)
 
     async def finish(self) -> None:
-        """Let the cluster recover, check all data, and erase an entry."""
+        """Let the cluster recover, check all data, undo some damage, and erase an entry."""
         await trio.sleep(1)
         await self._recovery.recover()
         await self._recovery.check_agreement()
+        if self._setup.is_small:
+            await self._clients.restores.undo_damage(self._random.choice(self._fleet.running))
         await self._clients.erasures.erase_oldest(self._random.choice(self._fleet.running))
         await self._clients.check_all(self._random.choice(self._fleet.running))
 
@@ -233,6 +238,18 @@ class Operator:
             heal()
             await orchestrator.wait_until_ready()
 
+    async def leave_during_outage(self) -> None:
+        """Stop a host that is cut off, and end the outage before its leave has to give up."""
+        host = self._random.choice(self._fleet.hosts())
+        with self._timeline.fault(f"outage of the host {host}", is_split=True):
+            heal = self._fleet.isolate([host])
+            await trio.sleep(self._random.choice([0, 1, 12]))
+            async with trio.open_nursery() as nursery:
+                await nursery.start(self._stop, host)
+                await trio.sleep(self._random.choice([2, 6, 15]))
+                heal()
+        await self._start(self._replacement(host))
+
     async def overwrite_bursts(self) -> None:
         """Overwrite the same keys at several hosts, during outages of one host and after them."""
         with self._timeline.fault("outages with bursts of writes", is_split=True):
@@ -294,6 +311,8 @@ class Operator:
             await self._recovery.wait_for_membership()
             await self._random.choice(fleet.running).node.restore(path, take_rights=True)
         await self._recovery.recover()
+        has_rights = partial(self._clients.values.has_exact_rights, are_recovered=True)
+        await self._timeline.wait_until(has_rights, "the restore has taken all rights")
         self._clients.resume()
         self._timeline.record_step("the traffic resumes")
 

@@ -99,8 +99,7 @@ class Promises:
             writes = [*writes, Write(leaver, "final writes", began, current_time(), dots=dots)]
         if not self._saved(leaver).covers(_dots(writes)):
             self._fail(f"{leaver} has left without committing its data")
-        may_keep = timeline.setup.is_durable and leaver.has_disk and timeline.has_split_since(began)
-        if may_keep or not timeline.ready_since(began):
+        if not timeline.ready_since(began):
             return
         staying = [each for each in timeline.members_since(began) if each.stopped_at > began]
         contexts = [*map(self._saved, staying)]

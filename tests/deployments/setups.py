@@ -20,7 +20,7 @@ class Setup:
     """The setup of one history."""
 
     is_small: bool
-    """Whether the history has few members, and the low thresholds of `history.SMALL_THRESHOLDS`."""
+    """Whether the history has few members, and the low thresholds of `thresholds.py`."""
     has_disks: bool
     has_fixed_names: bool
     """Whether a process restarts with its name, host and disk, as in a StatefulSet. Otherwise its

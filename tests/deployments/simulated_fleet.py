@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 from base64 import b64encode
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 
@@ -164,12 +164,12 @@ class SimulatedFleet(Fleet):
                 network.set_link(slot.index, other.slot.index, slow)
                 network.set_link(other.slot.index, slot.index, slow)
 
-    def isolate(self, hosts: Iterable[int]) -> Callable[[], object]:
-        hosts, network = {*hosts}, self._wire.network
-        inside = frozenset(
-            self._slot(host, worker).index for host in hosts for worker in range(self.setup.workers)
+    def cut(self, hosts: set[int], others: set[int]) -> Callable[[], object]:
+        network, workers = self._wire.network, range(self.setup.workers)
+        inside, outside = (
+            frozenset(self._slot(host, worker).index for host in side for worker in workers)
+            for side in (hosts, others)
         )
-        outside = frozenset(range(len(self._slots))) - inside
         name = f"{sorted(hosts)} at {now()}"
         blocked = dict.fromkeys(sorted(inside), outside) | dict.fromkeys(sorted(outside), inside)
         network.cut(name, blocked, now(), 0, refuses=False)

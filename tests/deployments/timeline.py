@@ -100,6 +100,12 @@ class Timeline:
     def has_split_since(self, time: float) -> bool:
         return self.start_of_split(time) < math.inf
 
+    def is_stable_since(self, time: float) -> bool:
+        """Return whether the same members have been ready since just before `time`, unharmed."""
+        since = time - DISCOVERY_SECONDS
+        is_unchanged = self.members_since(since) == self.ready_since(since)
+        return is_unchanged and not self.has_fault_since(since)
+
     def start_of_split(self, since: float) -> float:
         """Return the start of the splits that have been in effect after `since`, or infinity."""
         start = math.inf

@@ -72,7 +72,7 @@ class RealFleet(Fleet):
         self._secret = new_secret()
         self._network = f"127.0.{1 + randbelow(250)}"
         self._ports = reserve_ports(setup.workers)
-        self._cuts: list[set[int]] = []
+        self._cuts: list[tuple[set[int], set[int]]] = []
 
     def close(self) -> None:
         """Kill the remaining processes, and remove their discovery files."""
@@ -172,12 +172,12 @@ class RealFleet(Fleet):
 
     # The network.
 
-    def isolate(self, hosts: Iterable[int]) -> Callable[[], object]:
-        """Drop all datagrams between `hosts` and other hosts. Return a function that heals this.
+    def cut(self, hosts: set[int], others: set[int]) -> Callable[[], object]:
+        """Drop all datagrams between `hosts` and `others`. Return a function that heals this.
 
         The sender drops each datagram, so a dead process causes no ICMP error across the cut.
         """
-        cut = {*hosts}
+        cut = hosts, others
 
         def heal() -> None:
             self._cuts.remove(cut)
@@ -198,5 +198,5 @@ class RealFleet(Fleet):
             self._address(other, worker)
             for other in range(MAX_HOSTS)
             for worker in range(self.setup.workers)
-            if any((host in cut) != (other in cut) for cut in self._cuts)
+            if any(all(side & {host, other} for side in cut) for cut in self._cuts)
         ]

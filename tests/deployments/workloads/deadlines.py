@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
+import trio
 from trio import current_time
 
 from tests.deployments.fleet import Process
@@ -20,6 +21,9 @@ from tests.deployments.workloads.containers import (
 )
 
 LEASE_TTLS_SECONDS = (1, 2, 4, 8)
+
+SHORT_TTLS_SECONDS = (0.05, 0.3, 0.6)
+"""New leases also get these deadlines, which can pass during a leave or a restart."""
 
 QUOTA_TTL_SECONDS = 2
 
@@ -67,18 +71,36 @@ class Leases(Workload):
         active = [*self._leases][-ACTIVE_LEASES:]
         self._check(process, active + self._sample(self._leases, 3))
         if not active or self._random.random() < 0.25:
-            lease = self._unique("lease")
-            self._leases[lease] = []
-            self._change(process, lease, "add", self._random.choice(LEASE_TTLS_SECONDS))
-        is_known = self._ledger.knowledge_of(process)
+            self.create(process)
         for lease in self._sample(active, 2):
-            states = self._leases[lease]
-            if self._may_have_missed_deadline(process, states):
-                continue
-            if len(states) < MAX_ITEMS and all(is_known(state.change) for state in states):
-                action = self._random.choice(["add", "add", "expire", "expire", "drop", "empty"])
-                ttl = self._random.choice([None, None, None, 3000, *LEASE_TTLS_SECONDS])
-                self._change(process, lease, action, ttl)
+            self._change_if_known(process, lease)
+
+    def create(self, process: Process) -> str:
+        """Create a lease with a deadline, and return its name."""
+        self._leases[lease := self._unique("lease")] = []
+        ttl = self._random.choice(LEASE_TTLS_SECONDS + SHORT_TTLS_SECONDS)
+        self._change(process, lease, "add", ttl)
+        return lease
+
+    async def write_after_deadline(self, process: Process) -> None:
+        """Use the name that expires next again, before the members have agreed on its expiry."""
+        now = current_time()
+        deadlines = {lease: states[-1].deadline for lease, states in self._leases.items()}
+        due = [(each.expired_at, lease) for lease, each in deadlines.items() if each]
+        if upcoming := [(time, lease) for time, lease in due if now < time < now + 1]:
+            time, lease = min(upcoming)
+            await trio.sleep_until(time + self._random.choice([0.001, 0.01, 0.1]))
+            await trio.lowlevel.checkpoint_if_cancelled()
+            self._change_if_known(process, lease)
+
+    def _change_if_known(self, process: Process, lease: str) -> None:
+        states, is_known = self._leases.get(lease), self._ledger.knowledge_of(process)
+        if not states or self._may_have_missed_deadline(process, states):
+            return
+        if len(states) < MAX_ITEMS and all(is_known(state.change) for state in states):
+            action = self._random.choice(["add", "add", "expire", "expire", "drop", "empty"])
+            ttl = self._random.choice([None, None, None, 3000, *LEASE_TTLS_SECONDS])
+            self._change(process, lease, action, ttl)
 
     def _may_have_missed_deadline(self, process: Process, states: list[LeaseState]) -> bool:
         """Return whether `process` may not know yet that its own writes have expired (A13)."""
@@ -94,7 +116,7 @@ class Leases(Workload):
     def _change(self, process: Process, lease: str, action: str, ttl: float | None) -> None:
         states = self._leases[lease]
         _, old, items, deadline = states[-1] if states else (None, None, set(), None)
-        if deadline and current_time() > deadline.latest_expiry:
+        if deadline and current_time() > deadline.expired_at:
             action, items, deadline = "add", set(), None
         elif deadline and current_time() >= deadline.earliest_expiry:
             return
@@ -154,7 +176,7 @@ class Quotas(Workload):
         quota = Counter(f"quota {self._hits // 20};")
         self._hits += 1
         hits, is_known = self._quotas.setdefault(quota, []), self._ledger.knowledge_of(process)
-        passed = [w for w, _ in hits if w.latest_expiry < current_time() and is_known(w)]
+        passed = [w for w, _ in hits if w.expired_at < current_time() and is_known(w)]
         write = self._ledger.write(process, _hit, quota, len(hits))
         write.ttl = write.value
         hits.append(Hit(write, passed))

@@ -105,14 +105,15 @@ class Values(Workload):
                 if item not in found and not removals and all(map(is_known, needed)):
                     self._fail(f"{where} lacks the item {item} of {add}")
 
-    def has_exact_rights(self) -> bool:
+    def has_exact_rights(self, *, are_recovered: bool = False) -> bool:
         """Return whether the running members can spend each bounded counter exactly once."""
         for value in self._values:
             if isinstance(value.container, containers.BoundedCounter):
                 running, name = self._timeline.fleet.running, value.container.name
                 rights, totals = zip(*(p.call(_read_rights, name) for p in running), strict=True)
                 # A fault can leave rights without an heir (A10).
-                if sum(rights) > totals[0] or (sum(rights) < totals[0] and not self._has_faults()):
+                may_lack_heir = self._has_faults() and not are_recovered
+                if sum(rights) > totals[0] or (sum(rights) < totals[0] and not may_lack_heir):
                     return False
         return True
 
