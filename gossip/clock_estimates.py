@@ -29,6 +29,31 @@ class Clock(NamedTuple):
     """The local uptime at the clock's last step."""
 
 
+class Confirmation(NamedTuple):
+    """A time that a majority of the clocks have reached."""
+
+    offset: int
+    clocks: int
+    """The number of clocks that have reached the time."""
+
+
+class SavedClock(NamedTuple):
+    """What a process knew about the time. The names of the fields are part of the stored format."""
+
+    uptime: int
+    time: int
+    """The cluster time at `uptime`."""
+    suspended_for: int
+    """How much of its uptime the host had been suspended when the process started."""
+    agreed_for: int
+    """How long cluster time had had no step."""
+    is_unbroken: int
+    """Whether cluster time had had no step since the first write on the disk."""
+    confirmed_time: int
+    """A time that a majority of the clocks had reached, or 0."""
+    confirmed_by: int
+
+
 @dataclass(slots=True)
 class LocalClock:
     """This member's wall clock, which is either *stable* since some time, or *outvoted*.

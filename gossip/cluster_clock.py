@@ -25,6 +25,11 @@ behind writes an entry with a TTL of a minute, and then learns the right time. T
 expire at once, so `correction` moves its expiry time by the same hour. If the hour has really
 passed because the host was suspended, the expiry time must stay.
 
+The evidence for a time outlives the process that has gathered it. Suppose that every worker is
+recycled after three minutes. No worker would ever trust its clock, and after the loss of half of
+the hosts, no worker would ever read a majority. A process therefore inherits both from the readings
+of other members, and from the previous process on its disk (`resume`).
+
 An offset is a time minus the local uptime. The class keeps three offsets:
 
 * `_local.offset` gives the local wall clock.
@@ -37,11 +42,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
+from coterie.crdt.core.clock import MAX_TIMESTAMP
+
 from .clock_estimates import (
     MIN_CLOCK_STEP_NS,
     Clock,
     ClockSample,
+    Confirmation,
     LocalClock,
+    SavedClock,
     is_close,
     without_outliers,
 )
@@ -57,6 +66,9 @@ SUSPEND_THRESHOLD_NS = 30 * SECOND
 
 READING_INTERVAL_NS = TRUSTED_AFTER_NS
 """Interval between clock requests to the same member."""
+
+CORRECTION_PERIOD_NS = 10 * SECOND
+"""How long a member may take to find out that its clock is wrong, and to correct its writes."""
 
 MAX_CLOCK_STEPS = 64
 """The maximum number of remembered steps."""
@@ -76,6 +88,14 @@ class Reading(NamedTuple):
     """The sender's wall-clock time."""
     stable_for: int = 0
     """How long the sender's clock has been stable."""
+    agreed_for: int = 0
+    """How long that time has been cluster time, in the sender or in the processes before it. It is
+    0 if the sender follows another clock, or may still correct its writes after a step.
+    """
+    confirmed_time: int = 0
+    """A time that a majority of the clocks have reached, or 0 if the sender knows of none."""
+    confirmed_by: int = 0
+    """The number of clocks that have reached `confirmed_time`."""
 
 
 class ClockStep(NamedTuple):
@@ -106,6 +126,7 @@ class ClusterClock:
             only the readings of other members reveal a step of the wall clock.
         next_counter: Returns the counter of this replica's next dot.
         expected: Returns the number of expected members, or None while it is unknown.
+        running: Returns the number of running full members.
     """
 
     def __init__(
@@ -114,8 +135,10 @@ class ClusterClock:
         uptime: Callable[[], int] | None,
         next_counter: Callable[[], int],
         expected: Callable[[], int | None] = lambda: 1,
+        running: Callable[[], int] = lambda: 1,
     ) -> None:
         self._count_expected = expected
+        self._count_running = running
         self._wall = wall
         self._uptime = uptime or wall
         self._next_counter = next_counter
@@ -126,6 +149,17 @@ class ClusterClock:
         """The offset of the remote clock being followed, or None if the local clock is used."""
         self._majority_offset: int | None = None
         """The offset a majority of the clocks have reached, or None while it is unknown."""
+        self._majority_size = 0
+        """The number of clocks that have reached `_majority_offset`."""
+        self._inherited: Confirmation | None = None
+        """What other processes have confirmed. It applies while too few clocks have been read."""
+        self._agreed_since = self._started_at
+        """Since when cluster time has had no step, here or in the processes that agree with it."""
+        self._is_unbroken = False
+        """Whether cluster time has had no step since the member's first stored write."""
+        self._suspended_for: int | None = None
+        self.unverified: set[str] | None = None
+        """The members that may yet correct a write that they made before `verify` was called."""
         self.steps: tuple[ClockStep, ...] = ()
         """The latest steps. Old steps still matter, because a later step may undo them."""
         self.step_count = 0
@@ -167,7 +201,7 @@ class ClusterClock:
         self._last_read_at = uptime
         if slept:
             # The uptime itself may have jumped, which invalidates every offset.
-            self._majority_offset = None
+            self._majority_offset = self._inherited = None
         self._record_step(previous, slept=slept, may_have_slept=slept or looks_like_suspend)
 
     def _looks_like_suspend(self, new_offset: int) -> bool:
@@ -179,7 +213,7 @@ class ClusterClock:
         was_up_to_date = majority is not None and current >= majority - MIN_CLOCK_STEP_NS
         # A slow clock that steps up to the time it was following has only been corrected.
         is_forward = new_offset > max(self._local.offset, current) + MIN_CLOCK_STEP_NS
-        return self.is_trusted and was_up_to_date and is_forward
+        return self._has_trusted_clock() and was_up_to_date and is_forward
 
     @property
     def _offset(self) -> int:
@@ -192,6 +226,7 @@ class ClusterClock:
         """Record a step if the host was suspended or the offset has changed significantly."""
         if slept or not is_close(self._offset, previous_offset):
             self.step_count += 1
+            self._agreed_since, self._is_unbroken = self._last_read_at, False
             at, counter = self._last_read_at, self._next_counter()
             step = ClockStep(at, counter, previous_offset, slept, may_have_slept, self.step_count)
             self.steps = (*self.steps[-MAX_CLOCK_STEPS:], step)
@@ -200,7 +235,11 @@ class ClusterClock:
 
     @property
     def is_trusted(self) -> bool:
-        """Whether a trusted clock agrees with cluster time."""
+        """Whether cluster time can be used to judge writes from before a start or a sleep."""
+        has_agreed = self._last_read_at - self._agreed_since >= TRUSTED_AFTER_NS
+        return self._is_unbroken or has_agreed or self._has_trusted_clock()
+
+    def _has_trusted_clock(self) -> bool:
         return self._is_trusted_by((self._own_clock, *self._sample.clocks.values()))
 
     def _is_trusted_by(self, clocks: Iterable[Clock]) -> bool:
@@ -272,8 +311,77 @@ class ClusterClock:
             return
         latest_first = sorted(self._offsets(), reverse=True)
         majority = expected // 2 + 1
+        inherited, current = self._inherited, self._majority_offset
         if majority <= len(latest_first):
-            self._majority_offset = latest_first[majority - 1]
+            self._majority_offset = reached = latest_first[majority - 1]
+            self._majority_size = sum(each >= reached - MIN_CLOCK_STEP_NS for each in latest_first)
+            self._inherited = None
+        elif (
+            inherited is not None
+            and (current is None or inherited.offset > current)
+            # The last member of a cluster is its own majority. If the other members have returned,
+            # their clocks are better evidence.
+            and 2 * inherited.clocks > self._count_running()
+        ):
+            self._majority_offset, self._majority_size = inherited
+
+    # Passing evidence from one process to the next.
+
+    def _confirmation(self) -> tuple[int, int]:
+        """Return the latest time that is known to be confirmed, and by how many clocks."""
+        time, clocks = self.confirmed_time(), self._majority_size
+        if self._majority_offset is None and self._inherited is not None:
+            time, clocks = self._last_read_at + self._inherited.offset, self._inherited.clocks
+        return _clamp(time), clocks
+
+    def _inherit(self, confirmed_time: int, clocks: int) -> None:
+        """Record that `clocks` clocks had reached `confirmed_time` before the latest reading."""
+        offset = min(confirmed_time - self._last_read_at, self._offset)
+        if confirmed_time and (self._inherited is None or offset > self._inherited.offset):
+            self._inherited = Confirmation(offset, clocks)
+
+    def _agreed_for(self) -> int:
+        return min(self._last_read_at - self._agreed_since, TRUSTED_AFTER_NS)
+
+    def save(self) -> SavedClock:
+        """Return the state that the next process on this disk passes to `resume`."""
+        confirmed_time, clocks = self._confirmation()
+        return SavedClock(
+            self._last_read_at,
+            _clamp(self._last_read_at + self._offset),
+            self._suspended_for or 0,
+            self._agreed_for(),
+            self._is_unbroken,
+            confirmed_time,
+            clocks,
+        )
+
+    def resume(self, saved: SavedClock | None, suspended_for: int | None, *, is_new: bool) -> None:
+        """Continue from the state of the previous process.
+
+        The time between the two processes counts only if the uptime has measured it. After a
+        reboot, a suspend or a step, a clock that is a day ahead looks like a stop of a day.
+
+        Args:
+            saved: The result of `save` in the previous process, if there is any.
+            suspended_for: How much of the uptime the host has been suspended, if that is known.
+            is_new: Whether the member starts without stored writes.
+        """
+        self._suspended_for, self._is_unbroken = suspended_for, is_new
+        if saved is None:
+            return
+        gap = self._started_at - saved.uptime
+        if (
+            gap >= 0
+            and is_close(saved.time - saved.uptime, self._offset)
+            and suspended_for is not None
+            and is_close(saved.suspended_for, suspended_for)
+        ):
+            self._agreed_since = saved.uptime - saved.agreed_for
+            self._is_unbroken |= bool(saved.is_unbroken)
+        else:
+            gap = 0
+        self._inherit(saved.confirmed_time and saved.confirmed_time + gap, saved.confirmed_by)
 
     # Correcting expiry times after steps.
 
@@ -316,6 +424,19 @@ class ClusterClock:
         is_redundant = sample.is_sufficient and name not in sample.clocks and self._knows_majority()
         if is_redundant or self._last_read_at < sample.next_request_at.get(name, 0):
             return None
+        return self._request()
+
+    def verify(self, names: Iterable[str]) -> Reading:
+        """Make `names` the `unverified` members, and return the request to send to each."""
+        self.unverified = {*names}
+        return self._request()
+
+    @property
+    def is_verified(self) -> bool:
+        """Whether no running member can still correct a write that preceded `verify`."""
+        return self.unverified is not None and not self.unverified
+
+    def _request(self) -> Reading:
         self.refresh()
         # The ID is the time of sending, plus 1 because 0 means that there is no request.
         return self._reading(request_id=self._last_read_at - self._started_at + 1)
@@ -328,10 +449,15 @@ class ClusterClock:
         return self._reading(response_to=request_id)
 
     def _reading(self, *, request_id: int = 0, response_to: int = 0) -> Reading:
+        confirmation = self._confirmation()
         now, clock = self._last_read_at, self._own_clock
-        return Reading(request_id, response_to, now + clock.offset, now - clock.stable_since)
+        may_correct = bool(self.steps) and now - self.steps[-1].at < CORRECTION_PERIOD_NS
+        is_settled = self._followed_offset is None and not may_correct
+        agreed_for = max(1, self._agreed_for()) if is_settled else 0
+        wall, stable_for = now + clock.offset, now - clock.stable_since
+        return Reading(request_id, response_to, wall, stable_for, agreed_for, *confirmation)
 
-    def on_reading(self, name: str, reading: Reading) -> None:
+    def on_reading(self, name: str, reading: Reading, *, is_voter: bool = True) -> None:
         """Process a clock request or response from the running member `name`."""
         self.refresh()
         now, known = self._last_read_at, self._sample.clocks.get(name)
@@ -345,9 +471,14 @@ class ClusterClock:
         # Ignore slow responses, which were delayed or replayed.
         elif reading.response_to and 0 <= rtt <= MAX_READING_RTT_NS:
             offset = reading.wall - (now - rtt // 2)
-            self._sample.add(name, Clock(offset, stable_since), now + READING_INTERVAL_NS)
-            self._select_clock()
-            self._update_majority_offset()
+            if is_voter:
+                self._sample.add(name, Clock(offset, stable_since), now + READING_INTERVAL_NS)
+                self._select_clock()
+                self._inherit(reading.confirmed_time, reading.confirmed_by)
+                self._update_majority_offset()
+            if reading.agreed_for and is_close(offset, self._offset):
+                self._agreed_since = min(self._agreed_since, now - reading.agreed_for)
+                self._discard_unverified(name)
             if known is not None and stable_since < known.stable_since - MIN_CLOCK_STEP_NS:
                 # More time has passed for the member than here, so this host was paused with both
                 # of its clocks. Earlier writes have the right expiry time and need no correction.
@@ -356,9 +487,16 @@ class ClusterClock:
                     step._replace(previous_offset=self._offset) for step in self.steps
                 )
 
-    def forget(self, name: str) -> None:
+    def _discard_unverified(self, name: str) -> None:
+        if self.unverified:
+            self.unverified.discard(name)
+
+    def forget(self, name: str, *, is_expected: bool = True) -> None:
         """Discard the clock of the member `name`, which is no longer running."""
-        self._update_majority_offset()
+        self._discard_unverified(name)
+        # If the member has left, its clock would count toward a majority of the other members.
+        if is_expected:
+            self._update_majority_offset()
         if name in self._sample.clocks:
             self._sample.remove(name)
             # A minority keeps its current time, because the remaining clocks may be the wrong ones.
@@ -388,3 +526,8 @@ class ClusterClock:
         # Of two middle clocks, prefer the clock that has been stable for clearly longer.
         low, high = clocks[(len(clocks) - 1) // 2], clocks[len(clocks) // 2]
         return high if high.stable_since < low.stable_since - 100 * MILLISECOND else low
+
+
+def _clamp(time: int) -> int:
+    """Limit a time from a wildly wrong clock to the range that can be encoded."""
+    return min(max(0, time), MAX_TIMESTAMP)

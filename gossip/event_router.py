@@ -115,6 +115,7 @@ class EventRouter(PeerHooks):
         components.services.adopt_previous_records()
         components.rights_recovery.start()
         components.seed_watch.on_ready()
+        components.early_expiry.on_ready()
 
     def extensions_after_failure(self, now: int) -> bytes:
         """Return the extensions of the claim with which this member refutes its own failure."""
@@ -171,6 +172,6 @@ class EventRouter(PeerHooks):
         components.transport.forget(name)
         components.anti_entropy.forget(name)
         components.coordinates.forget(name)
-        components.clock.forget(name)
+        components.clock.forget(name, is_expected=components.quorum.expects(name))
         components.prober.forget(name)
         components.keys.forget(name)

@@ -67,7 +67,9 @@ class ProbeHandler:
         claim = self._membership.get(origin.name)
         if claim is not None and claim.state.running and claim.epoch == origin.epoch:
             _coordinate, *reading = position
-            self._clock.on_reading(origin.name, Reading._make(reading))
+            self._clock.on_reading(
+                origin.name, Reading._make(reading), is_voter=not claim.is_observer
+            )
         request_id = position.request_id
         self._clock_request = ClockRequest(origin.name, request_id) if request_id else None
 

@@ -194,6 +194,10 @@ class KeyIndex:
             return len([*self._expiries.without_overdue(keys.islice(start, end), overdue_at)])
         return max(0, int(end - start) - self._expiries.count_overdue(prefix, overdue_at))
 
+    def count_with_overdue(self) -> int:
+        """Count all keys, including those that have expired but are not hidden yet."""
+        return len(self._current().keys)
+
     def names(self, prefix: bytes) -> int:
         """Count the names directly under `prefix`, using an incrementally maintained tree."""
         stop = after_prefix(prefix)

@@ -30,6 +30,8 @@ class EvictedLog:
         """The evicted dots that are not stable yet. The store adds each dot when it evicts the dot,
         and also counts the dot as truncated.
         """
+        self.slice_count = 0
+        """The number of evictions so far."""
         self.garbage: dict[str, OrderedDict[bytes, int]] = {}
         """The last evicted counter of each key with garbage, by replica and in ascending order."""
 

@@ -21,8 +21,8 @@ counter, and passes from one process to the next.
 A push of a local write can carry a *short context*. Instead of all dots that the sender has seen,
 it names the sender's own dots, and the key's current and lost writes of other replicas.
 `short_contexts` remembers the lost writes. Its table `replaced` has those that local writes have
-replaced, and an entry is garbage once the local writes are stable. The collector also reports the
-writes that it drops, so that a later push names them.
+replaced, and an entry is garbage once the local writes have left the log. The collector also
+reports the writes that it drops, so that a later push names them.
 
 The node finds out which dots are stable. All work is done in slices, so the node stays responsive.
 """
@@ -171,14 +171,14 @@ class GarbageCollector:
             last = log.batches.end_of(replica, high)
             log.batches.learn([(replica, last, last)])
         log.evicted.dots.add_span(replica, low, high)
+        log.evicted.slice_count += 1
         for _, counter, key in self._remove_from_log(replica, low, high):
-            has_garbage = (
-                key in self._removals
-                or key in kernel.extra_contexts
-                or key in self._short_contexts.replaced
-                or (key in kernel.entries and not kernel.is_visible(key))
-            )
-            if has_garbage:
+            # A replica that lacks an evicted dot is sent full contexts, as after a truncation.
+            self._forget_replaced(replica, counter, key)
+            entry = kernel.entries.get(key)
+            # If a write has a TTL, `drop_expired` collects the key.
+            is_tombstone = entry and non_expiring(entry) is entry and not kernel.is_visible(key)
+            if is_tombstone or key in self._removals or key in kernel.extra_contexts:
                 log.evicted.add_garbage(key, replica, counter)
         return True
 
@@ -186,9 +186,13 @@ class GarbageCollector:
 
     def _collect_updates(self, updates: list[LogEntry], stable: CausalContext) -> None:
         for replica, counter, key in updates:
-            if key in self._short_contexts.replaced and replica == self._kernel.replica:
-                self._short_contexts.on_truncated(key, self._kernel.writes_of(key), counter)
+            if key in self._short_contexts.replaced:
+                self._forget_replaced(replica, counter, key)
             self._collect_key(key, stable)
+
+    def _forget_replaced(self, replica: str, counter: int, key: bytes) -> None:
+        if replica == self._kernel.replica:
+            self._short_contexts.on_truncated(key, self._kernel.writes_of(key), counter)
 
     def _collect_key(self, key: bytes, stable: CausalContext) -> None:
         """Drop the extra context, the removals and the tombstone of `key` if they are stable."""

@@ -517,6 +517,19 @@ class Store(TrackingKernel):
 
     # Expiry (TTL). An expired write is hidden at first, and dropped when the node decides so.
 
+    def has_garbage(self, count: int) -> bool:
+        """Return whether at least `count` keys are stored only until some update is stable.
+
+        These are the tombstones, the removals, and the hidden keys of expired names. An entry whose
+        TTL has ended does not count, because it is dropped without stability.
+        """
+        if sum(map(len, self.update_log.evicted.garbage.values())) >= count:
+            return True
+        expiries = self.expiries
+        keys = len(self.entries) + len(self.removals) - len(expiries.hidden)
+        # Counting the visible keys requires sorting them.
+        return keys >= count and keys - self.key_index.count_with_overdue() >= count
+
     def drop_expired(
         self,
         key: bytes,

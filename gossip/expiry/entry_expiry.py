@@ -7,7 +7,7 @@ the member for only a few milliseconds at a time.
 An expired write is *hidden* from readers at once, but is still replicated, and reappears if the
 clock moves back. *Dropping* it deletes it for good, and leaves only its dot. A member whose clock
 is a day ahead must not drop the write: it would replicate the dot alone, and the receivers would
-treat the write as removed. A drop therefore waits for evidence that the time is right (`Proof`):
+treat the write as removed. A drop therefore waits for evidence that the time is right:
 
 * A time is *confirmed* if the clocks of most members agree with it.
 * A time is *trusted* if it agrees with a clock that has run for ten minutes without a jump.
@@ -21,6 +21,11 @@ A hidden key moves through up to three queues, and leaves them as soon as its wr
 2. `_retained`: the writes stay for a while, for the members that lack them.
 3. `_unconfirmed`: only the confirmation is missing, and is checked periodically.
 
+These waits last up to a minute, so a process that lives for a few seconds would free nothing. The
+writes that a process *inherits*, from its disk or while it catches up, therefore take a shortcut.
+They need no grace period once every running member has reported that it has nothing to correct, and
+their retention counts from their expiry time.
+
 Expiry times are on the cluster's wall clock, whereas `now` is on the monotonic clock of the timers.
 `store.expiries.deadlines` has the next expiry time of each key.
 """
@@ -29,18 +34,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from enum import IntEnum, auto
 from typing import NamedTuple
 
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.core.clock import MAX_TIMESTAMP
 from coterie.crdt.core.context import Dot
 from coterie.crdt.core.expiry import EXPIRY_UNIT_NS
-from coterie.crdt.core.fragment import Payload
+from coterie.crdt.core.fragment import Payload, dot_of
 from coterie.crdt.core.values import is_expiring
 from coterie.crdt.store.cache_entries import CacheEntries
 from coterie.gossip.clock_estimates import MIN_CLOCK_STEP_NS
-from coterie.gossip.cluster_clock import ClusterClock
+from coterie.gossip.cluster_clock import CORRECTION_PERIOD_NS, ClusterClock
 from coterie.gossip.timers import Timers
 from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.work_pacer import WorkPacer
@@ -69,7 +73,7 @@ CORRECTION_DELAY_NS = 3 * SECOND
 OVERDUE_THRESHOLD_NS = 2 * MIN_CLOCK_STEP_NS
 """An entry that arrives expired by more than this may come from a writer whose clock is behind."""
 
-OVERDUE_GRACE_NS = 10 * SECOND
+OVERDUE_GRACE_NS = CORRECTION_PERIOD_NS
 """How long the writer of an overdue entry has to check its clock and correct the entry."""
 
 
@@ -94,15 +98,6 @@ class RetainedKey(NamedTuple):
     """The retention does not end before this time, however many keys are retained."""
 
 
-class Proof(IntEnum):
-    """What shows that the expiry time of a write has passed."""
-
-    OWN_CLOCK = auto()
-    MAJORITY = auto()
-    TRUSTED_MAJORITY = auto()
-    """The write precedes the last start or host sleep, so the clock must also be trusted."""
-
-
 class EntryExpiry:
     """Hides and drops the expired entries of the local store."""
 
@@ -124,6 +119,11 @@ class EntryExpiry:
         """The writes made before the last start or host sleep. The clock may have been set since,
         so they are not dropped until the clock is trusted.
         """
+        self._inherited_writes = CausalContext()
+        """The writes that this process had when it became ready."""
+        self._is_verifying = False
+        self.on_verified: Callable[[int], None] = lambda _: None
+        """Called when no member can correct the inherited writes any more."""
         self._keys_to_correct: list[bytes] = []
         """Keys whose expiry times may need to be corrected."""
         self._slept_after = 0
@@ -144,6 +144,8 @@ class EntryExpiry:
     def reschedule(self, now: int) -> None:
         """Reschedule the expiry timer if the next expiry has changed or the clock was stepped."""
         expiries = self._store.expiries
+        if self._is_verifying and self._clock.is_verified:
+            self._on_verified(now)
         if now >= self._next_clock_check:
             self._next_clock_check = now + CLOCK_CHECK_INTERVAL_NS
             self._clock.refresh()
@@ -165,6 +167,24 @@ class EntryExpiry:
                     self._grace_until = now + OVERDUE_GRACE_NS
                 self._set_timer(now)
 
+    def on_verifying(self) -> None:
+        """Record the inherited writes, just before the call of `ClusterClock.verify`."""
+        self._inherited_writes, self._is_verifying = self._store.context.copy(), True
+
+    def _on_verified(self, now: int) -> None:
+        """Try again to drop the keys that expired before the time could be confirmed."""
+        self._is_verifying = False
+        waiting = [each.key for each in self._retained] + [key for _, key in self._unconfirmed]
+        self._store.queues.newly_expired.update(dict.fromkeys(waiting))
+        self._retained.clear()
+        self._unconfirmed.clear()
+        self._set_timer(now)
+        self.on_verified(now)
+
+    def is_beyond_correction(self, write: Dot) -> bool:
+        """Return whether `write` is inherited, and its writer will not move its expiry time."""
+        return self._clock.is_verified and write in self._inherited_writes
+
     def _on_clock_step(self, now: int) -> None:
         """Schedule an expiry pass and a correction after a clock step or a host sleep."""
         last_handled = self._handled_steps[-1].number if self._handled_steps else 0
@@ -174,7 +194,7 @@ class EntryExpiry:
             self._untrusted_writes = self._store.context.copy()
         if any(step.may_have_slept for step in steps):
             self._slept_after = self._store.context.last(self._store.replica)
-        self._timers.set("expire", now + MILLISECOND, self._expire_slice)
+        self._timers.set("expire", now + MILLISECOND, self.expire_slice)
         self._timers.set("correct", now + CORRECTION_DELAY_NS, self.correct_writes)
 
     def _set_timer(self, now: int) -> None:
@@ -190,9 +210,10 @@ class EntryExpiry:
             delays.append(check_at - now)
         # Wait at least a millisecond, so that other work gets a turn.
         if delays:
-            self._timers.set("expire", now + max(MILLISECOND, min(delays)), self._expire_slice)
+            self._timers.set("expire", now + max(MILLISECOND, min(delays)), self.expire_slice)
 
-    def _expire_slice(self, now: int) -> None:
+    def expire_slice(self, now: int) -> None:
+        """Hide and drop as many expired keys as the pacer allows."""
         self._clock.refresh()
         # After a host sleep, this timer may fire before `reschedule` has noticed the clock change.
         if self._clock.steps is not self._handled_steps:
@@ -207,7 +228,10 @@ class EntryExpiry:
         new_bounds = NOTHING_EXPIRED if now < self._grace_until else bounds
         for _ in range(min(max_keys, len(store.queues.newly_expired))):
             key, _ = store.queues.newly_expired.popitem()
-            if not self._drop(key, new_bounds, include_unstable=False):
+            if not (
+                self._drop(key, new_bounds, include_unstable=False)
+                or self._drop_inherited(key, bounds)
+            ):
                 self._retained.append(
                     RetainedKey(key, now + EXPIRED_RETENTION_NS, self._grace_until)
                 )
@@ -222,6 +246,15 @@ class EntryExpiry:
                 self._unconfirmed.append((now + EXPIRED_RETENTION_NS, key))
         self._set_timer(now)
 
+    def _drop_inherited(self, key: bytes, bounds: ExpiryBounds) -> bool:
+        """Drop the expired writes of `key` without waiting, if all its writes are inherited."""
+        if not all(map(self.is_beyond_correction, map(dot_of, self._store.entries.get(key, ())))):
+            return False
+        after_retention = ExpiryBounds(*(bound - EXPIRED_RETENTION_NS for bound in bounds))
+        return self._drop(key, bounds, include_unstable=False) or self._drop(
+            key, after_retention, include_unstable=True
+        )
+
     def _first_retention_end(self) -> int:
         first = self._retained[0]
         return first.grace_until if len(self._retained) > MAX_RETAINED_KEYS else first.due_at
@@ -231,12 +264,6 @@ class EntryExpiry:
         bounds = self._bounds()
         bound = bounds.own if self._is_own(write) else bounds.foreign
         return expires_at <= bound and write not in self._untrusted_writes
-
-    def required_proof(self, write: Dot) -> Proof:
-        """Return what `has_expired` requires for `write`."""
-        if write in self._untrusted_writes:
-            return Proof.TRUSTED_MAJORITY
-        return Proof.OWN_CLOCK if self._is_own(write) else Proof.MAJORITY
 
     def _is_own(self, write: Dot) -> bool:
         """Return whether this process made `write`, and its uptime has been reliable since."""

@@ -36,6 +36,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from coterie.crdt import Store
+from coterie.crdt.core.context import Dot
 from coterie.crdt.core.fragment import dot_of
 from coterie.gossip.member import replica_name
 from coterie.gossip.members.quorum import Quorum
@@ -75,6 +76,7 @@ class RemovalScheduler:
 
     Args:
         is_behind: Returns whether this member is catching up, and may thus lack an extension.
+        is_beyond_correction: Returns whether a deadline needs no grace period, given its dot.
         reschedule: Asks the owner to call `schedule` or `cancel` for a name again. The owner does
             so later, not within this call.
     """
@@ -87,6 +89,7 @@ class RemovalScheduler:
         steps: RemovalSteps,
         *,
         is_behind: Callable[[int], bool],
+        is_beyond_correction: Callable[[Dot], bool],
         reschedule: Callable[[str], None],
     ) -> None:
         self._shared = shared
@@ -98,6 +101,7 @@ class RemovalScheduler:
         self._names = names
         self._steps = steps
         self._is_behind = is_behind
+        self._is_beyond_correction = is_beyond_correction
         self._reschedule = reschedule
         self.quorum: Quorum
         """Set by the owner before any name is scheduled."""
@@ -183,12 +187,15 @@ class RemovalScheduler:
 
     def _update_grace_period(self, name: str, state: ExpiredName, now: int) -> None:
         cutoff_time, ends_at = self._grace_periods.get(name, (None, now))
-        if cutoff_time != state.expired_at:
-            # If the deadline passed long ago, its writer may have a slow clock, and needs time to
-            # correct the deadline. A deadline without a cutoff leaves nothing to confirm.
-            if self._age(name) > OVERDUE_THRESHOLD_NS and state.latest is not None:
+        # A deadline without a cutoff leaves nothing to confirm.
+        if state.latest is not None:
+            if self._is_beyond_correction(dot_of(state.latest.deadline)):
+                ends_at = min(ends_at, now)
+            elif cutoff_time != state.expired_at and self._age(name) > OVERDUE_THRESHOLD_NS:
+                # The deadline passed long ago, so its writer may have a slow clock, and needs time
+                # to correct the deadline.
                 ends_at = now + OVERDUE_GRACE_NS
-            self._grace_periods[name] = GracePeriod(state.expired_at, ends_at)
+        self._grace_periods[name] = GracePeriod(state.expired_at, ends_at)
 
     def _age(self, name: str) -> int:
         """Return the nanoseconds since `name` expired."""

@@ -13,6 +13,9 @@ A *claim* is a SWIM record about a member. The fetched claims are *learned*, and
 saved by an earlier run in `Membership.restored_claims`. They are not added to the member table, so
 a stale list never gets a running member declared failed. A member with a restored claim is *absent*
 unless it has left. An *observer*, unlike a *full member*, never counts toward a majority.
+
+A missing member is forgotten after `Timing.reap_after`. The time that has passed is in the list and
+on the disk. Otherwise, workers that restart every hour would wait for a lost host forever.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ import msgpack
 from coterie.gossip.member import LEFT, MAX_MEMBERS, Claim
 from coterie.gossip.members.quorum import Quorum
 from coterie.gossip.peer_context import PeerContext
-from coterie.gossip.persistence import Persistence
+from coterie.gossip.persistence import MISSING_AGES_KEY, Persistence
 from coterie.gossip.replication.absences import Absences
 from coterie.gossip.rpc import Responder, Rpc
 from coterie.gossip.timing import SECOND
@@ -42,6 +45,9 @@ FETCH_TIMEOUT_NS = 5 * SECOND
 """How long to wait for a list that makes no progress, before asking the next member."""
 
 MAX_FETCH_NS = 60 * SECOND
+
+SAVE_INTERVAL_NS = 20 * SECOND
+"""Interval between saves of the timed records while a member is missing, even without a write."""
 
 
 class MissingMember(NamedTuple):
@@ -85,21 +91,53 @@ class MissingMembers:
         """The hashes of the lists that have arrived."""
         self._sources: dict[bytes, list[str]] = {}
         """The members that have each list that is being fetched, by hash. The first was asked."""
+        self._expired: list[Claim] = []
+        """The restored claims that have expired, but are still on the disk."""
         rpc.handlers[RpcKind.MISSING_MEMBERS] = self._on_request
 
     def start(self, now: int) -> None:
         """Schedule the expiry of the claims that the previous run persisted."""
-        for name in self._membership.restored_claims:
-            expire = partial(self._expire, name, is_learned=False)
-            self._timers.set(name, now + self._shared.timing.reap_after, expire)
+        ages = self._persistence.open_timed_record(MISSING_AGES_KEY, self._ages)
+        for claim in self._membership.restored_claims.values():
+            self._expire_after(claim, now - ages.get(_age_key(claim), 0), is_learned=False)
+        if self._persistence.is_durable:
+            self._timers.set(("save",), now + SAVE_INTERVAL_NS, self._save)
+
+    def _expire_after(self, claim: Claim, since: int, *, is_learned: bool) -> None:
+        """Forget the restored `claim` once its member has been missing for `Timing.reap_after`."""
+        self._membership.missing_since[claim.name] = since
+        expire = partial(self._expire, claim.name, is_learned=is_learned)
+        self._timers.set(claim.name, since + self._shared.timing.reap_after, expire)
 
     def _expire(self, name: str, _: int, *, is_learned: bool) -> None:
+        del self._membership.missing_since[name]
         claim = self._membership.restored_claims.pop(name, None)
-        if claim is not None and is_learned:
-            self._quorum.forget(name)
-        # The address of a member that this member has met stays useful for joining.
-        if claim is not None and (is_learned or claim.state is LEFT):
+        if claim is None:
+            return
+        self._quorum.forget(name)
+        if is_learned or claim.state is LEFT:
             self._persistence.forget(name)
+        else:
+            # The address of a member that this member has met stays useful for joining.
+            self._expired.append(claim)
+
+    def _ages(self, now: int) -> dict[str, int]:
+        """Return for how long each member has been missing."""
+        membership, reap_after = self._membership, self._shared.timing.reap_after
+        ages = dict.fromkeys(map(_age_key, self._expired), reap_after)
+        for claim in (*membership.failed(), *membership.absent()):
+            ages[_age_key(claim)] = reap_after - self._remaining(claim, now)
+        return ages
+
+    def _remaining(self, claim: Claim, now: int) -> int:
+        """Return the time until this member forgets `claim`."""
+        expires_at = self._membership.reap_time(claim.name) or self._timers.deadline(claim.name)
+        return max(0, (expires_at or now) - now)
+
+    def _save(self, now: int) -> None:
+        self._timers.set(("save",), now + SAVE_INTERVAL_NS, self._save)
+        if self._membership.failed() or self._membership.absent():
+            self._persistence.save_timed_records(now)
 
     # Serving the list.
 
@@ -126,9 +164,7 @@ class MissingMembers:
     ) -> None:
         entries = []
         for claim in self._claims():
-            expires_at = self._membership.reap_time(claim.name) or self._timers.deadline(claim.name)
-            is_expected = self._is_expected(claim)
-            remaining = max(0, (expires_at or now) - now)
+            is_expected, remaining = self._is_expected(claim), self._remaining(claim, now)
             entries.append((encode_claim(claim), int(is_expected), remaining))
         respond(msgpack.packb(entries), now)
 
@@ -185,15 +221,19 @@ class MissingMembers:
         claim = member.claim
         if not self._membership.restore(claim):
             return
-        remaining = min(member.remaining, self._shared.timing.reap_after)
-        expire = partial(self._expire, claim.name, is_learned=True)
-        self._timers.set(claim.name, now + remaining, expire)
+        age = max(0, self._shared.timing.reap_after - member.remaining)
+        self._expire_after(claim, now - age, is_learned=True)
         if claim.state is LEFT:
             self._quorum.forget(claim.name)
             self._persistence.save_departure(claim)
         elif member.is_expected or self._quorum.expects(claim.name):
             self._quorum.remember(claim.name, now)
             self._persistence.save_member(claim)
+
+
+def _age_key(claim: Claim) -> str:
+    """Return a key that changes if the member has been back since `claim`."""
+    return f"{claim.epoch} {claim.incarnation} {claim.name}"
 
 
 def _parse(body: bytes) -> list[MissingMember]:

@@ -102,8 +102,10 @@ class ProgressTracker:
         self._membership = membership
         self._store = store
         self.by_name: dict[str, MemberProgress] = {}
-        self._completed_syncs = 0
-        """The number of range syncs that the cached `accepts_short_context` flags reflect."""
+        self._unlogged_version = 0
+        """The number of range syncs and evictions that the cached `accepts_short_context` flags
+        reflect.
+        """
         self._attached: tuple[Exchanges, ...] = ()
 
     def attach(self, part: E) -> E:
@@ -168,17 +170,21 @@ class ProgressTracker:
 
     def accepts_short_context(self, member: Claim) -> bool:
         """Return whether the running `member` can merge a push that has a short context."""
-        store = self._store
-        # Truncation waits for all running members, so only a range sync can change a True result.
-        if self._completed_syncs != store.range_merger.completed_syncs:
-            self._completed_syncs = store.range_merger.completed_syncs
+        store, evicted = self._store, self._store.update_log.evicted
+        # Truncation waits for all running members, so only a range sync or an eviction can change a
+        # True result.
+        if self._unlogged_version != (
+            version := store.range_merger.completed_syncs + evicted.slice_count
+        ):
+            self._unlogged_version = version
             for record in self.by_name.values():
                 record.accepts_short_context = False
         progress = self.by_name.get(member.name)
         if progress is None:
-            return not store.stable
+            return not store.stable and not evicted.dots
         if not progress.accepts_short_context:
-            progress.accepts_short_context = progress.seen.covers(store.stable)
+            seen = progress.seen
+            progress.accepts_short_context = seen.covers(store.stable) and seen.covers(evicted.dots)
         return progress.accepts_short_context
 
 

@@ -14,7 +14,7 @@ from shutil import disk_usage
 
 from coterie.crdt.store.formats import CONTEXT_RECORD
 from coterie.gossip.lifecycle.saved_state import summarize, summary_keys
-from coterie.gossip.persistence import DATA_PREFIX, IDENTITY_KEY, SAVE_TIME_KEY
+from coterie.gossip.persistence import CLOCK_KEY, DATA_PREFIX, IDENTITY_KEY, SAVE_TIME_KEY
 from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
 from coterie.node.local_group.shared_data_dir import RECOVERY_ERRORS, SharedDataDir
 from coterie.node.storage.disk import Disk
@@ -61,6 +61,7 @@ def _read_store(directory: Path, secrets: Sequence[bytes]) -> dict[bytes, bytes]
     if summarize(read_snapshot(directory, disk_keys, summary_keys())).has_shards:
         return {}
     records = read_snapshot(directory, disk_keys)
-    # The time of the save shows which writes preceded the deadline of their name.
-    prefixes = DATA_PREFIX, SAVE_TIME_KEY
+    # The time of the save shows which writes preceded the deadline of their name, and the clock's
+    # record shows that the clock has not been set since.
+    prefixes = DATA_PREFIX, SAVE_TIME_KEY, CLOCK_KEY
     return {key: value for key, value in records.items() if key.startswith(prefixes)}

@@ -74,6 +74,7 @@ def create_peer(
             secret=key,
             wall=system.wall,
             uptime=lambda: round(system.uptime() * NS),
+            suspended_for=round(system.suspended_for() * NS),
             random=system.random(),
             entropy=system.entropy,
             timing=replace(

@@ -30,6 +30,8 @@ class Clocks:
         self._rate = 0  # Nanoseconds gained per second.
         self._drift_since = 0
         self._earlier_drift = 0
+        self.suspended_for = 0
+        """The total of the jumps of the monotonic clock."""
 
     @property
     def drifts(self) -> bool:
@@ -86,6 +88,7 @@ class Clocks:
         if monotonic:
             assert by >= 0, "a monotonic clock cannot go backward"
             self._monotonic_offset += by
+            self.suspended_for += by
 
     def _gain(self) -> int:
         """Return the nanoseconds gained since the rate last changed."""

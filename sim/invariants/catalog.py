@@ -9,7 +9,7 @@ The descriptions use these terms:
 * A *dot* is the ID of one update. A *batch* is a group of updates that readers see atomically.
 * A *range sync* compares all keys by hashes, when a peer's log cannot supply the missing updates.
 * The *horizon* limits how long the cluster waits for an absent member, and `horizon_events` limits
-  for how many updates it waits.
+  how many tombstones it keeps for that member.
 * A *lane* is the exclusive right to write one subtotal of every counter.
 * *Rights* are the amount by which a process may decrement a bounded counter. An *heir* inherits
   the rights of a process that has exited.

@@ -318,7 +318,7 @@ def trusts_single_failure_declaration(patch: Any) -> None:
 
 def never_drops_expired_entries(patch: Any) -> None:
     """Keep expired entries in memory and on disk."""
-    patch.setattr(EntryExpiry, "_expire_slice", lambda self, now: None)
+    patch.setattr(EntryExpiry, "expire_slice", lambda self, now: None)
 
 
 def hashes_expiring_entries(patch: Any) -> None:

@@ -245,7 +245,7 @@ def test_expired_entry_is_retained_for_absent_members():
     assert [dict(peer.map("m")) for peer in peers[:2]] == [{}, {}]
 
 
-def test_entry_expired_during_downtime_is_hidden_then_dropped_once_clock_is_trusted():
+def test_entry_expired_during_a_reboot_is_hidden_then_dropped_once_clock_is_trusted():
     net = VirtualNetwork()
     peer = net.peer("n0", recovered={})
     peer.map("m").update({"short": 1, "long": 1}, ttl=5)
@@ -253,7 +253,8 @@ def test_entry_expired_during_downtime_is_hidden_then_dropped_once_clock_is_trus
     net.run(2)
     net.kill("n0")
     assert any(b"short" in key for key in net.disks["n0"])
-    net.run(10)
+    # The wall clock advances by more than the uptime has measured.
+    net.clock_offsets["n0"] = 10 * SECOND
     restarted = net.peer("n0", recovered=net.disks["n0"])
     assert restarted.store.open("m", LWWMap).value == {"long": 1}
     net.run(TRUSTED_AFTER_NS / SECOND - 1)

@@ -103,6 +103,7 @@ def test_unsent_increment_survives_a_cancelled_or_extended_deadline(seconds):
 
 def test_stored_deadline_that_waits_for_a_trusted_clock_blocks_no_new_deadline():
     net, _ = nearly_expired(2)
+    net.clock_offsets.update(n0=5 * SECOND, n1=5 * SECOND)
     a, b = (net.peer(n, join=[address_of("n0")], recovered={**net.disks[n]}) for n in ("n0", "n1"))
     net.run(20)
     b.counter("new").increment()
