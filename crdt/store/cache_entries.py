@@ -13,7 +13,7 @@ timestamp, so it would undo A's completed write. Two rules prevent that:
   applies a marked write only if the key is missing at that point. The increments that followed an
   `add` count even if the `add` is not applied.
 
-The mark is in the timestamp because members of release 0.5 must be able to read the values.
+The mark is in the timestamp, so that the values have the same form as in older data directories.
 """
 
 from __future__ import annotations

@@ -74,9 +74,6 @@ class Confirmation(NamedTuple):
     def from_payload(cls, payload: Any) -> Confirmation | None:
         """Parse a response, or return None if the response confirms nothing."""
         match payload:
-            case True:
-                # Release 0.5.0 abbreviates the usual response.
-                return cls()
             case [bool(has_tombstones), list(awaited), list(directories), *_]:
                 if all(type(item) is str for item in (*awaited, *directories)):
                     return cls(has_tombstones, awaited, directories)
