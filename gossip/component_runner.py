@@ -105,6 +105,8 @@ class ComponentRunner:
         # jobs that write come before the push, and the transport then sends all that is queued.
         if components.replication.name_expiry.is_used:
             components.replication.name_expiry.run_pending(now)
+        if components.quota_resumption.has_work:
+            components.quota_resumption.run_pending(now)
         # These records protect tombstones, so a cluster without data does not need them.
         if components.absences.unpublished and store.context:
             components.absences.publish()

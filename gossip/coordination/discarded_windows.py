@@ -6,6 +6,7 @@ the future, and the member would reject all hits for a day after the clock is co
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from coterie.gossip.timing import SECOND
@@ -39,10 +40,16 @@ class DiscardedWindows:
 
     def add(self, length: int, number: int) -> None:
         """Record the window with the index `number` among the windows of `length` nanoseconds."""
-        if self.has(length, number):
-            return
+        if not self.has(length, number):
+            self.add_period(Period(number * length, (number + 1) * length))
+
+    def __iter__(self) -> Iterator[Period]:
+        return iter(self._periods)
+
+    def add_period(self, period: Period) -> None:
+        """Record all windows that lie within `period`."""
         periods: list[Period] = []
-        for start, end in sorted([*self._periods, (number * length, (number + 1) * length)]):
+        for start, end in sorted([*self._periods, period]):
             if periods and start < periods[-1].end + MIN_GAP_NS:
                 periods[-1] = Period(periods[-1].start, max(periods[-1].end, end))
             else:
