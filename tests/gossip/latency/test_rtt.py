@@ -164,3 +164,27 @@ def test_link_that_is_slower_than_the_sample_limit_is_still_measured():
         estimator.record_late("a", 8 * SECOND)
     assert estimator.slow_link_timeout("a") == 10 * SECOND
     assert estimator.distance("a") == 8 * SECOND
+
+
+def test_presumed_rtt_sets_the_probe_timeout_until_an_ack_is_fast():
+    estimator = RttEstimator(Timing.lan())
+    estimator.record("a", MILLISECOND)
+    estimator.presume("a", 90 * MILLISECOND)
+    assert estimator.probe_timeout("a") == 100 * MILLISECOND
+    estimator.presume("a", 2 * SECOND)
+    assert estimator.probe_timeout("a") == 2500 * MILLISECOND
+    estimator.record_late("a", SECOND)
+    assert estimator.probe_timeout("a") == 1250 * MILLISECOND
+    estimator.record_late("a", MILLISECOND)
+    assert estimator.probe_timeout("a") == 100 * MILLISECOND
+
+
+def test_presumed_rtt_outlasts_a_slowdown_of_the_whole_network():
+    estimator = RttEstimator(Timing.lan())
+    estimator.record("near", MILLISECOND)
+    for name in "abc":
+        estimator.record_late(name, 460 * MILLISECOND)
+    estimator.presume("a", 0)
+    estimator.record_late("a", 460 * MILLISECOND)
+    estimator.record("near", MILLISECOND)
+    assert [estimator.probe_timeout(name) // MILLISECOND for name in "ab"] == [575, 100]
