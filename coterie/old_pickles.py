@@ -69,7 +69,7 @@ def config_from_settings(settings: dict[str, Any]) -> object:
     return Config(**settings)
 
 
-# Replicated values and deltas. Only release 0.1.0 could pickle them, with all their internals.
+# Replicated values and deltas. Release 0.1.0 pickled them with all their internals.
 
 
 class PickledInternals:
@@ -107,7 +107,8 @@ def _value_attributes(cls: type[Replicated], old: dict[str, Any]) -> dict[str, A
     outermost = old["_kernel"].value
     view = cls.view_of(outermost._kernel, old["_prefix"], old["_root"])
     view._lock = outermost._lock
-    return _attributes(view.__getstate__())
+    view._outermost = outermost if old["_prefix"] else None
+    return _attributes(object.__getstate__(view))
 
 
 def _delta_attributes(old: dict[str, Any]) -> dict[str, Any]:

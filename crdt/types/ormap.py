@@ -186,6 +186,7 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
         require_type(self._kernel.key_index, path, self._kernel.schema.INSIDE)
         value = kind.view_of(self._kernel, path, self._root)
         value._lock = self._lock
+        value._outermost = self if self._outermost is None else self._outermost
         return value
 
 

@@ -20,12 +20,14 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
+from copy import deepcopy
 from datetime import timedelta
-from typing import Any, Self, TypeGuard
+from typing import Any, Self, TypeGuard, cast
 
 from coterie.crdt.core.clock import HybridClock
 from coterie.crdt.core.codec import decode, encode, encode_write
 from coterie.crdt.core.context import CausalContext
+from coterie.crdt.core.copies import ClockReference, name_for_copy
 from coterie.crdt.core.errors import CrdtError
 from coterie.crdt.core.expiry import expiry_time
 from coterie.crdt.core.fragment import (
@@ -40,7 +42,7 @@ from coterie.crdt.core.fragment import (
 )
 from coterie.crdt.core.kernel import Kernel
 from coterie.crdt.core.keys import after_prefix
-from coterie.crdt.core.mutation_lock import MutationLock, mutator
+from coterie.crdt.core.mutation_lock import RUN_INLINE, MutationLock, mutator
 from coterie.crdt.core.paths import require_type
 from coterie.crdt.core.schema import TYPES, Schema
 from coterie.crdt.core.values import Expiring
@@ -61,6 +63,8 @@ class Replicated(Schema, ABC):
     same time may see a partial update or get a RuntimeError. If a signal handler updates the value
     in the middle of another update, the handler's update is applied afterwards.
 
+    A standalone value can be pickled and deep-copied. The result is a `fork` with a unique name.
+
     Args:
         replica: The name of this replica. Must be non-empty and unique among all replicas that
             update the value.
@@ -73,11 +77,14 @@ class Replicated(Schema, ABC):
         "_kernel",
         "_lock",
         "_name_prefix",
+        "_outermost",
         "_prefix",
         "_root",
     )
     _lock: MutationLock | None
     """None if the caller already serializes mutations."""
+    _outermost: Replicated | None
+    """The outermost map, if this value was opened inside an `ORMap`."""
 
     def __init_subclass__(cls) -> None:
         """Register a new type in `TYPES`.
@@ -104,6 +111,7 @@ class Replicated(Schema, ABC):
         self._prefix = self._name_prefix = b""
         self._root = self.KIND, 0
         self._lock = MutationLock()
+        self._outermost = None
         self._clear_caches()
 
     @classmethod
@@ -123,8 +131,16 @@ class Replicated(Schema, ABC):
         view._prefix = prefix
         view._name_prefix = prefix[: root[1] - 1]
         view._root = root
-        view._lock = None
+        view._lock = view._outermost = None
         view._clear_caches()
+        return view
+
+    @classmethod
+    def _nested_in(cls, outermost: Replicated, prefix: bytes) -> Self:
+        """Create a live view of the value at `prefix` inside the map `outermost`."""
+        view = cls.view_of(outermost._kernel, prefix, outermost._root)
+        view._lock = outermost._lock
+        view._outermost = outermost
         return view
 
     def _clear_caches(self) -> None:
@@ -314,6 +330,49 @@ class Replicated(Schema, ABC):
         except RecursionError:
             return f"<{type(self).__name__}, nested too deeply to display>"
 
+    # Pickling and copying. Released pickles call `_load_copy` and `_nested_in` by name.
+
+    @property
+    def _belongs_to_store(self) -> bool:
+        return self._root[1] > 0
+
+    @mutator(if_reentrant=RUN_INLINE)
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Describe a copy. This takes the lock, because a queue pickles in a thread of its own."""
+        if self._belongs_to_store:
+            raise TypeError(
+                f"cannot pickle or deep-copy a {type(self).__name__} that belongs to a node or a"
+                " store; use its `value` for plain data, or `fork(replica)` for a standalone copy"
+            )
+        if self._outermost is not None:
+            return type(self)._nested_in, (self._outermost, self._prefix)
+        arguments = self.to_bytes(), self.replica, ClockReference(self.clock)
+        return type(self)._load_copy, arguments, self.__getstate__()
+
+    def __getstate__(self) -> Any:
+        """Return only the attributes that a subclass has added."""
+        built_in = _attributes(self.view_of(self._kernel, self._prefix, self._root))
+        return {name: item for name, item in _attributes(self).items() if name not in built_in}
+
+    @classmethod
+    def _load_copy(cls, data: bytes, replica: str, clock: HybridClock) -> Self:
+        # As usual in unpickling, the constructor of a subclass does not run.
+        clone = cls.__new__(cls)
+        # The join reads a clock, but the source of `clock` may be an object that is still loading.
+        Replicated.__init__(clone, name_for_copy(replica), clock=HybridClock(lambda: 0))
+        clone._kernel.join(decode(data, {cls.KIND: cls})[1])
+        clone._kernel.clock = clone._kernel.expiries._clock = clock
+        return clone
+
+    def __copy__(self) -> Any:
+        """Return a deep copy, because a shallow copy would share the state and the replica name.
+
+        A map or a set returns plain data instead, and any other value of a node remains a view.
+        """
+        if hasattr(super(), "__copy__"):
+            return super().__copy__()  # type: ignore[misc]
+        return self if self._belongs_to_store else deepcopy(self)
+
     # Helpers for subclasses.
 
     def _equals_builtin(self, other: object) -> Any:  # noqa: ARG002
@@ -386,6 +445,11 @@ class Replicated(Schema, ABC):
         prefix_length = len(self._prefix)
         keys = self._kernel.key_index.list_range(self._prefix, after_prefix(self._prefix))
         return iter([key[prefix_length:] for key in keys])
+
+
+def _attributes(value: Replicated) -> dict[str, Any]:
+    dictionary, slots = cast("tuple[Any, Any]", object.__getstate__(value))
+    return {**(dictionary or {}), **slots}
 
 
 def stamps(fragment: Fragment) -> list[int]:
@@ -480,6 +544,9 @@ class Delta:
         if fragment.complete:
             raise CrdtError("expected a delta, got a full state")
         return Delta(kind, (fragment,))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Delta.from_bytes, (self.to_bytes(),)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Delta) and self.to_bytes() == other.to_bytes()
