@@ -27,7 +27,7 @@ from coterie.crdt.core.schema import TYPES, Kind
 from coterie.crdt.core.values import DELETED, REMOVED, expiry_of, pack, packable
 from coterie.crdt.store.store import Store
 from coterie.crdt.types.bounded_counter import BoundedCounter
-from coterie.crdt.types.counter import Counter
+from coterie.crdt.types.counter import MAX_COUNTER_TOTAL, Counter
 from coterie.crdt.types.gcounter import GCounter
 from coterie.crdt.types.mvregister import MVRegister
 from coterie.crdt.types.orset import ORSet
@@ -48,6 +48,9 @@ def is_same(first: Content, second: Content) -> bool:
     """Return whether two contents are identical. Unlike `==`, this tells 1 from True."""
     if first is None or second is None or first is second:
         return first is second
+    # The sum of a counter's parts can be too large to encode.
+    if len(first) == len(second) == 1 and int in (type(first[0]), type(second[0])):
+        return type(first[0]) is type(second[0]) and first == second
     return pack([*map(packable, first)]) == pack([*map(packable, second)])
 
 
@@ -149,9 +152,12 @@ def plan_rewrite(
     if kind is not PNCounter:
         return Rewrite(target, {key: target}, undeleted=int(current is None))
     # Only one process at a time may write a part, so this member adds the difference instead.
+    amount = target[0] - (0 if current is None else current[0])
+    if max(abs(amount), abs(target[0])) > MAX_COUNTER_TOTAL:
+        return Rewrite(current, problem="the counter would overflow")
     if current is not None:
-        return Rewrite(target, amount=target[0] - current[0])
-    return Rewrite(target, amount=target[0], undeleted=1) if target[0] else Rewrite(None)
+        return Rewrite(target, amount=amount)
+    return Rewrite(target, amount=amount, undeleted=1) if amount else Rewrite(None)
 
 
 def _undelete_parts(store: Store, key: bytes, live: Leaves, saved: Leaves) -> Rewrite:

@@ -122,14 +122,18 @@ class BoundedCounter(Counter):
 
         If several replicas inherit concurrently, only one keeps the rights after they merge. Rights
         can be spent twice if a losing replica decremented before the merge, or if `replica` made
-        decrements that this replica has not seen.
+        decrements that this replica has not seen. A replica inherits at most 2**63 - 1 rights from
+        `replica`, which keeps the rest.
         """
         rights = self.rights_of(replica)
         if not rights or replica == self.replica:
             return self._change([])
         key = replica.encode()
-        row = _merge_rows(self._entry(key)).with_transfer(self.replica, rights)
-        return self._write(self._prefix + key, tuple(row))
+        row = _merge_rows(self._entry(key))
+        amount = min(rights, MAX_COUNTER_TOTAL - dict(row.transfers).get(self.replica, 0))
+        if not amount:
+            return self._change([])
+        return self._write(self._prefix + key, tuple(row.with_transfer(self.replica, amount)))
 
     def replicas(self) -> list[str]:
         """Return the sorted names of all replicas that have or had rights."""
