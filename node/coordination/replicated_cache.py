@@ -25,7 +25,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 import trio
 
 from coterie.crdt import CausalContext, LWWMap, Store
-from coterie.crdt.core.expiry import clamp_ttl, ttl_nanoseconds
+from coterie.crdt.core.expiry import MAX_TTL_SECONDS, clamp_ttl, ttl_nanoseconds
 from coterie.crdt.core.mutation_lock import REJECT_IF_REENTRANT, mutator
 from coterie.crdt.core.paths import section
 from coterie.crdt.core.values import normalise
@@ -124,9 +124,17 @@ class ReplicatedCache:
         if _has_passed(ttl):
             self._delete(key)
             return
+        stored = self._checked(key, value, ttl)
         if not self._has(key):
             self._evict_if_full()
-        self._entries.put(key, _encode(value), clamp_ttl(ttl))
+        self._entries.put(key, stored, clamp_ttl(ttl))
+
+    def _checked(self, key: str, value: bytes | int, ttl: float | None) -> Any:
+        """Return the stored form of `value`, or raise before an invalid write evicts an entry."""
+        self._entries.leaf_key(key)
+        if ttl is not None:
+            ttl_nanoseconds(min(ttl, MAX_TTL_SECONDS))
+        return normalise(_encode(value))
 
     @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def replace(self, key: str, expected: Any, value: bytes | int) -> bool:
@@ -186,9 +194,10 @@ class ReplicatedCache:
         if self._has(key):
             return False
         if not _has_passed(ttl):
+            stored = self._checked(key, value, ttl)
             self._evict_if_full()
             stamp = self._entries.next_add_stamp(key)
-            self._entries.add(key, _encode(value), clamp_ttl(ttl), stamp)
+            self._entries.add(key, stored, clamp_ttl(ttl), stamp)
         return True
 
     @reads
@@ -248,10 +257,7 @@ class ReplicatedCache:
     @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def _prepare_request(self, key: str, value: bytes | int, ttl: float | None) -> AddRequest:
         """Apply this member's limits to an `add`, because the arbiter does not know them."""
-        stored = normalise(_encode(value))
-        if ttl is not None:
-            # This raises if the TTL is invalid.
-            ttl_nanoseconds(ttl)
+        stored = self._checked(key, value, ttl)
         self._evict_if_full()
         if self._store.limits is not None:
             self._store.limits.check({}, [(self._entries.leaf_key(key), stored, 0)])
