@@ -27,6 +27,7 @@ from coterie.crdt.maintenance.erasure import delete_map_key, write_barrier
 from coterie.crdt.store.store import DROP_SLICE_LEAVES
 from coterie.gossip.lifecycle.seed_wait import SEED_WAIT_NS
 from coterie.gossip.roster import Process
+from coterie.gossip.wire.user_messages import MAX_TIMEOUT_MS
 from coterie.node.configuration.durations import NS
 from coterie.node.context import POLL_SECONDS, NodeContext
 from coterie.node.erasure.keys import is_sharded, recovered_keys, store_keys
@@ -53,9 +54,14 @@ Confirmations = dict[Process, Confirmation]
 
 async def erase_everywhere(node: NodeContext, target: ErasureTarget, timeout: float) -> Erasure:
     """Remove `target`, and wait up to `timeout` seconds for all members to confirm."""
+    # The other members would reject a tombstone under any other name, and never converge.
+    if not isinstance(target.name, str):
+        raise TypeError(f"name must be a str, not {type(target.name).__name__}; try: str(name)")
     # A node that has just started may not know its cluster yet, so wait briefly for the members.
     await wait_for_initial_data(node, SEED_WAIT_NS / NS)
     require_service(node.active_peer(), "erase data")
+    # A query with a longer timeout would be refused after the data has been removed.
+    timeout = min(timeout, MAX_TIMEOUT_MS / 1000)
     return await _Rounds(node, target, trio.current_time() + timeout).run()
 
 
