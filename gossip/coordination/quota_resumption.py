@@ -114,7 +114,7 @@ class QuotaResumption:
             self._record = QuotaRecord(*unpack(saved, tuples=True)) if saved else None
             """The record that this process has yet to resume."""
             self._claims = dict[str, tuple[int, bytes, int]](unpack(claims) if claims else {})
-            """The latest claims: the record's epoch, and the claimant's replica and epoch."""
+            """Each name's latest claim, as (record epoch, claimant replica, claimant epoch)."""
         except (TypeError, ValueError) as error:
             raise CrdtError(f"malformed quota record: {error!r}") from None
         self._former_name = self._record.name if self._record else ""

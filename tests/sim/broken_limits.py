@@ -10,8 +10,10 @@ from typing import Any
 from coterie.gossip.coordination.discarded_windows import DiscardedWindows
 from coterie.gossip.coordination.quota_borrowing import ExactRateLimits
 from coterie.gossip.coordination.quota_grants import QuotaGrants
+from coterie.gossip.coordination.quota_resumption import QuotaResumption
 from coterie.gossip.coordination.rate_counters import RateCounters
 from coterie.gossip.member import Claim
+from coterie.gossip.persistence import Persistence
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.messages import QuotaResponse, ShareRequest, ShareResponse
 
@@ -101,16 +103,39 @@ def reopens_past_windows(patch: Any) -> None:
     patch.setattr(DiscardedWindows, "has", lambda self, length, number: False)
 
 
+def resumes_quota_with_a_majority(patch: Any) -> None:
+    """Resume saved quotas once most acceptors have agreed."""
+    original = QuotaResumption._on_agreed
+
+    def patched(self: QuotaResumption, name: str, idle: Any, now: int) -> None:
+        if self._record and 2 * len({name, *self._agreed}) > len(self._record.acceptors):
+            self._record = self._record._replace(acceptors=(name,))
+        original(self, name, idle, now)
+
+    patch.setattr(QuotaResumption, "_on_agreed", patched)
+
+
+def forgets_quota_claims(patch: Any) -> None:
+    """Keep the claims to saved quotas only in memory."""
+    patch.setattr(Persistence, "save_quota_claims", lambda self, record: None)
+
+
 _RATE_COUNTER_TESTS = "tests/gossip/coordination/test_rate_counters.py::"
 _BORROWING_TESTS = "tests/gossip/coordination/test_quota_borrowing.py::"
+_RESUMPTION_TESTS = "tests/gossip/coordination/test_quota_resumption.py::"
 
 CAUGHT_BY = {
     publishes_counts_too_rarely: _RATE_COUNTER_TESTS
     + "test_overshoot_is_bounded_by_hits_in_flight[1]",
     regrants_quota_after_restart: _BORROWING_TESTS
     + "test_restarted_member_does_not_promise_quota_twice",
-    grants_quota_without_majority: _BORROWING_TESTS + "test_rate_is_never_exceeded_under_faults[1]",
+    grants_quota_without_majority: _RESUMPTION_TESTS
+    + "test_first_hit_without_a_majority_wastes_no_quota[4]",
     inherits_grants_of_previous_process: _BORROWING_TESTS
     + "test_promise_to_previous_process_is_ignored",
     reopens_past_windows: _BORROWING_TESTS + "test_discarded_window_is_never_reused",
+    resumes_quota_with_a_majority: _RESUMPTION_TESTS
+    + "test_one_acceptor_refuses_old_copies_of_all_other_directories[False]",
+    forgets_quota_claims: _RESUMPTION_TESTS
+    + "test_one_acceptor_refuses_old_copies_of_all_other_directories[True]",
 }
