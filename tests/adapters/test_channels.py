@@ -204,6 +204,15 @@ def test_capacity_can_be_set_by_name_pattern(make):
     make(test, 1, channel_capacity={"one.*": 1})
 
 
+def test_invalid_capacity_does_not_stop_the_receiving_node(make, nodes, caplog):
+    async def test(a, b):
+        await a.send(await b.new_channel(), {})
+        await eventually(lambda: "cannot handle a channel message" in caplog.text)
+
+    make(test, capacity="100")
+    assert nodes[1].phase == "running"
+
+
 def test_expired_message_is_dropped_and_channel_leaves_its_groups(make):
     async def test(a, b):
         channel = await b.new_channel()
