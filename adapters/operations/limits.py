@@ -93,6 +93,9 @@ def hit_exact(key: str, rate: int, seconds: int, hits: int) -> tuple[int, float]
         The part of `rate` that this member cannot use without contacting other members, or more
         than `rate` if the hits were rejected. The time of the next reset follows.
     """
+    # A pool worker must not first start as an observer, which has no name that `expected` lists.
+    if (given := given_node()) is not None:
+        internal_api.ask_for_work(given)
     node = _blocking(shared_node())
     limiter = node.exact_limiter("limits", rate=_clamp_rate(rate), per=_clamp_window(seconds))
     # A limiter's rate is at least 1, so a rate of 0 is enforced here.

@@ -89,6 +89,7 @@ def work():
     if scenario == "adapter":
         limiter = strategies.FixedWindowRateLimiter(storage.storage_from_string("coterie+exact://"))
         until(lambda: limiter.hit(parse("100/second"), "shop"), 60)
+        assert node.name == f"{host}-2"
     else:
         node.counter("jobs").increment()
         assert me(node).observer
@@ -190,7 +191,7 @@ def test_worker_stores_its_writes_if_the_parent_is_killed(run, settings, scenari
         ("fork", "after a write", ""),
         ("fork", "after a write", "application disk"),
         ("spawn", "after a write", "application"),
-        ("fork", "adapter", "application"),
+        ("fork", "adapter", "application disk"),
     ],
 )
 def test_worker_gets_the_quota_of_an_exact_limiter(run, settings, method, scenario, features):
