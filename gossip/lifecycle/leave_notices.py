@@ -67,6 +67,9 @@ class LeaveNotices:
         if listed is not None and listed.state.running:
             self._acknowledged.add(name)
 
+    def has_ack_from(self, name: str) -> bool:
+        return name in self._acknowledged
+
     def has_enough_acks(self) -> bool:
         return len(self._acknowledged) >= REQUIRED_ACKS or not self._unacknowledged()
 
