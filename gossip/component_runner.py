@@ -42,7 +42,7 @@ class ComponentRunner:
             "rights": components.rights.run_pending,
             # Becoming ready schedules the next three steps, and shards depend on the quorum.
             "readiness": components.readiness_check.run_pending,
-            "quorum": components.quorum.update,
+            "quorum": self._update_quorum,
             "shards": components.rebalancer.run_pending,
             "seeds": components.seed_watch.run_pending,
             # A shard that has to be rebuilt reports a loss.
@@ -53,6 +53,10 @@ class ComponentRunner:
         There is a single pass, so work that a step schedules for an earlier step waits for the next
         `Peer` call. A step therefore comes after the steps whose results it needs at once.
         """
+
+    def _update_quorum(self, now: int) -> None:
+        self.components.quorum.update(now)
+        self.components.missing_members.schedule_save(now)
 
     def start(
         self, seeds: Sequence[Address], now: int, *, alone: bool | None, has_fixed_port: bool

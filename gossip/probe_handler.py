@@ -64,7 +64,8 @@ class ProbeHandler:
     def on_position(self, position: Position, origin: Origin, _: int) -> None:
         """Record the sender's coordinate, and its clock reading if it has sent one."""
         self._coordinates.on_position(position, origin.name)
-        claim = self._membership.get(origin.name)
+        has_reading = position.request_id or position.response_to
+        claim = self._membership.get(origin.name) if has_reading else None
         if claim is not None and claim.state.running and claim.epoch == origin.epoch:
             _coordinate, *reading = position
             self._clock.on_reading(

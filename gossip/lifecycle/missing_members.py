@@ -49,6 +49,9 @@ MAX_FETCH_NS = 60 * SECOND
 SAVE_INTERVAL_NS = 20 * SECOND
 """Interval between saves of the timed records while a member is missing, even without a write."""
 
+SAVE_TIMER = ("save",)
+"""The key of that timer. The keys of the other timers are the names of members."""
+
 
 class MissingMember(NamedTuple):
     """An entry of the list. The field order is part of the wire format."""
@@ -100,8 +103,6 @@ class MissingMembers:
         ages = self._persistence.open_timed_record(MISSING_AGES_KEY, self._ages)
         for claim in self._membership.restored_claims.values():
             self._expire_after(claim, now - ages.get(_age_key(claim), 0), is_learned=False)
-        if self._persistence.is_durable:
-            self._timers.set(("save",), now + SAVE_INTERVAL_NS, self._save)
 
     def _expire_after(self, claim: Claim, since: int, *, is_learned: bool) -> None:
         """Forget the restored `claim` once its member has been missing for `Timing.reap_after`."""
@@ -134,10 +135,15 @@ class MissingMembers:
         expires_at = self._membership.reap_time(claim.name) or self._timers.deadline(claim.name)
         return max(0, (expires_at or now) - now)
 
+    def schedule_save(self, now: int) -> None:
+        """Save the timed records periodically, for as long as a member is missing."""
+        is_any_missing = self._membership.failed() or self._membership.absent()
+        if is_any_missing and self._persistence.is_durable and SAVE_TIMER not in self._timers:
+            self._timers.set(SAVE_TIMER, now + SAVE_INTERVAL_NS, self._save)
+
     def _save(self, now: int) -> None:
-        self._timers.set(("save",), now + SAVE_INTERVAL_NS, self._save)
-        if self._membership.failed() or self._membership.absent():
-            self._persistence.save_timed_records(now)
+        self._persistence.save_timed_records(now)
+        self.schedule_save(now)
 
     # Serving the list.
 

@@ -217,8 +217,9 @@ async def test_erasure_removes_expired_entries_that_only_another_member_still_ho
         await cluster.converged(timeout=30)
         cluster["n0"].map("people").put("ann", "address", ttl=20)
         await trio.sleep(2)
-        # A restarted member drops no entry until its clock is trusted.
+        # A member that restarts with another clock drops no entry until that clock is trusted.
         cluster.crash("n1")
+        cluster.skew("n1", 5)
         store = internal_api.peer(await cluster.restart("n1")).store
         await trio.sleep(100)
         assert any(b"people" in key for key in store.entries)
