@@ -3,8 +3,9 @@
 Each seed determines a setup (`setups.py`), a series of operations (`operations.py`) and their
 faults (`faults.py`). Whole nodes run on simulated hosts, while clients write and check what they
 read (`clients.py`). Whenever a call confirms something, `promises.py` inspects the members and
-disks. `allowances.py` lists all that the suite avoids or excuses. The program prints each history,
-and exits with 1 if any failed.
+disks, and `garbage.py` finds the expired data that they keep. Most histories lower the product's
+thresholds (`thresholds.py`). `allowances.py` lists all that the suite avoids or excuses. The
+program prints each history, and exits with 1 if any failed.
 """
 
 from __future__ import annotations

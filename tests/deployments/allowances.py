@@ -13,13 +13,17 @@ P3. A pause, an outage or the downtime of a host ends before a starting member g
     another member. The hosts in `join` always return. The outage of `leave_during_outage` ends
     before the time limit of a leave (DATA-2).
 P4. Scaling leaves two hosts and a majority of `expected`. `partition` needs an `expected` that
-    covers all members. All hosts have equally many workers (SHARD-4).
+    covers all members. With exact limiters or a large host, no host is added, removed or replaced.
 P5. Clocks are correct, and all members run this release.
 P6. Of the writes to one sharded key, only increments overlap. A key with a TTL is written once
     (DATA-24, SHARD-12). Grow-only and bounded counters are never dropped (DATA-16).
 P7. A deadline is extended or cancelled only by a member that has all earlier changes to the name.
-    Only quotas get concurrent deadlines. Both are read only by members that have all changes.
+    A member without them only adds one last item to an expired set or map, which may stay hidden
+    until `MAX_HIDING_SECONDS` after the deadline. Only quotas get concurrent deadlines. Leases and
+    quotas are read only by members that have all changes.
 P8. A recovery forces the lost members to leave, and the final erasure declares their disks gone.
+P9. With exact limiters, the first operation waits for the first window that has quotas (COORD-17).
+P10. An absence sees fewer than `horizon_events` deletes (DATA-21).
 
 Allowances:
 
@@ -53,8 +57,15 @@ A12. Near a fault, a node may start without the data after `SEED_WAIT_SECONDS`, 
 A13. If a deadline is set and passes during a split, a member may still read its own earlier writes
     to the name (DATA-50). It does not change that lease until the aftermath is over.
 A14. Of overlapping sharded increments, some may be lost near a start, a stop or a fault (SHARD-2).
+A15. A recycled process may keep expired data for `FREEING_SECONDS` after it is ready, and for
+    longer near a fault that strikes meanwhile. It may keep expired names after any fault, and
+    expired sharded entries in a large setup. A shard keeps every write for its
+    `TOMBSTONE_RETENTION_NS`. At the end, all members get `MAX_FREEING_SECONDS` to free everything.
+A16. An exact limiter may lose quota that members have lent to each other, and any quota if a member
+    is killed, has no disk or starts from an old copy (COORD-17).
 
-Real processes cannot be inspected at one instant, so the soak omits `promises.py`, and pauses.
+Real processes cannot be inspected at one instant, so the soak omits `promises.py`, `garbage.py`,
+pauses, and the operations that need the thresholds of `thresholds.py`.
 """
 
 from tests.deployments.setups import Setup
@@ -76,6 +87,14 @@ EXPIRY_PRECISION_SECONDS = 0.002
 TIMESTAMP_TOLERANCE_SECONDS = 0.05
 
 WAIT_TIMEOUT_SECONDS = 100.0
+
+MAX_HIDING_SECONDS = 10.0
+
+FREEING_SECONDS = 4.0
+
+MAX_FREEING_SECONDS = 30.0
+
+QUOTA_EMBARGO_SECONDS = 3.1
 
 MAX_START_SECONDS = 11.0
 """The default of the setting `ready_timeout`, plus the wait for a counter lane."""

@@ -21,6 +21,7 @@ from tests.deployments.workloads.caches import Caches
 from tests.deployments.workloads.deadlines import Leases, Quotas
 from tests.deployments.workloads.erasures import Erasures
 from tests.deployments.workloads.increments import Increments
+from tests.deployments.workloads.limits import ExactLimits
 from tests.deployments.workloads.maps import Maps
 from tests.deployments.workloads.restores import Restores
 from tests.deployments.workloads.shards import Shards
@@ -64,6 +65,9 @@ class Clients:
         if self._setup.uses_counters:
             self._replicated += self.leases, Quotas(*shared)
             self._requests.append(self.leases.write_after_deadline)
+        self.limits = ExactLimits(*shared)
+        self._requests += [self.limits.request] * self._setup.uses_exact_limits
+        self._requests += [self._flood] * self._setup.is_small
         # Each of these workloads is too expensive for every history.
         if random.random() < 0.5:
             self._requests.append(self._batches.request)
@@ -73,7 +77,7 @@ class Clients:
         self._maintenance = random.choice(
             [None, self.erasures.erase_latest, self.erasures.erase_latest, self.restores.request]
         )
-        self._maintenance_budget = 0
+        self._maintenance_budget = self._flood_budget = 0
         self._requests += [self._maintain] * bool(self._maintenance)
         self._due_at_readiness: dict[Process, list[Write]] = {}
         self._due_at_exit: dict[Process, list[Write]] = {}
@@ -87,10 +91,13 @@ class Clients:
         await self.erasures.request(process)
         for workload in self._sharded:
             await workload.fill(process)
+        if self._setup.uses_exact_limits:
+            await self.limits.fill(process)
 
     def resume(self) -> None:
-        """Serve requests, including a few erasures or restores, which are expensive."""
+        """Serve requests, including a few erasures, restores and floods, which are expensive."""
         self._is_idle, self._maintenance_budget = False, 2
+        self._flood_budget = self._random.choice([0, 2])
 
     async def drain(self) -> None:
         """Start no more requests, and wait for those in progress."""
@@ -126,7 +133,7 @@ class Clients:
         self.maps.write_before_exit(process)
         if self._random.random() < 0.5:
             self.values.change_all(process)
-        if self._setup.uses_counters:
+        if self._setup.uses_counters and self._random.random() < 0.5:
             self.leases.create(process)
         context = context_of(process)
         writes = self.ledger.writes_of(process) if process.is_observer else self.ledger.writes
@@ -193,6 +200,13 @@ class Clients:
     async def _write_and_sync(self, process: Process) -> None:
         await self.maps.request(process)
         await self.sync(process, self._random.choice([1, 2, 2, 3, "majority", "majority", "all"]))
+
+    async def _flood(self, process: Process) -> None:
+        """Make the log too long, usually while a fault keeps some member from receiving it."""
+        probability = 0.2 if self._timeline.has_fault_since(current_time()) else 0.01
+        if self._flood_budget and self._random.random() < probability:
+            self._flood_budget -= 1
+            self.maps.flood(process)
 
     async def _maintain(self, process: Process) -> None:
         if not self._maintenance_budget:

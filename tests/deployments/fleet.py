@@ -15,6 +15,9 @@ from tests.deployments.setups import Setup
 
 MAX_HOSTS = 50
 
+LOSS_BURST_SECONDS = 0.03
+"""Slightly more than the interval between two pushes."""
+
 
 @dataclass(eq=False, kw_only=True, repr=False)
 class Process(ABC):
@@ -112,6 +115,18 @@ class Fleet(ABC):
         inside = {*hosts}
         return self.cut(inside, {*range(MAX_HOSTS)} - inside)
 
+    def lose_datagrams(self, host: int, other: int, delay: float = 0) -> None:
+        """Cut the link between two hosts for an instant after `delay`. This is not a fault."""
+
+        async def lose() -> None:
+            await trio.sleep(delay)
+            heal = self.cut({host}, {other})
+            await trio.sleep(LOSS_BURST_SECONDS)
+            heal()
+
+        if host != other:
+            self._nursery.start_soon(lose)
+
     async def _run_program(self, process: Process, node: Node) -> None:
         if not process.is_killed:
             with process.program_scope:
@@ -132,6 +147,10 @@ class Fleet(ABC):
     @abstractmethod
     def destroy_disk(self, host: int, worker: int) -> None:
         """Make the next process in this place start with an empty data directory."""
+
+    @abstractmethod
+    def copy_disk(self, host: int, worker: int) -> Callable[[], object]:
+        """Copy an unused data directory. Return a function that replaces it with the copy."""
 
     @abstractmethod
     def cut(self, hosts: set[int], others: set[int]) -> Callable[[], object]:

@@ -6,19 +6,25 @@ Each operation starts as soon as the processes of the previous operation are rea
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from functools import partial
 from random import Random
 
 import trio
 from trio import current_time
 
-from tests.deployments.allowances import COMMIT_DELAY_SECONDS
+from tests.deployments.allowances import (
+    COMMIT_DELAY_SECONDS,
+    EXPIRY_TOLERANCE_SECONDS,
+    FREEING_SECONDS,
+)
 from tests.deployments.clients import Clients, Partition
 from tests.deployments.faults import DOWNTIMES_SECONDS, FAULTS, Injector
 from tests.deployments.fleet import Process
 from tests.deployments.orchestrator import Orchestrator
 from tests.deployments.recovery import Recovery
 from tests.deployments.setups import SLOW_COMMIT_SECONDS
+from tests.deployments.thresholds import TRUSTED_AFTER_SECONDS
 from tests.deployments.timeline import Timeline
 from tests.deployments.workloads.containers import Counter
 
@@ -27,13 +33,19 @@ ACCIDENTS = (
     "crash_loop",
     "partition",
     "leave_during_outage",
+    "long_absence",
     "overwrite_bursts",
+    "lose_larger_host",
+    "recycle_last_worker",
+    "restart_from_old_copy",
     "restore_lost_member",
     "restore_lost_cluster",
     "power_failure",
     "power_failure_with_a_lost_disk",
 )
 """The operations that are faults themselves, and therefore get no further fault."""
+
+HOST_CHANGES = ("surge_rollout", "blue_green", "scale_out", "scale_in")
 
 FAULT_PROBABILITY = 0.65
 
@@ -63,14 +75,20 @@ class Operator:
             * 10
             * (setup.handicaps_new_hosts and max(self._fleet.hosts()) < setup.hosts)
         )
-        names += ["restore_lost_member"] * setup.is_small
+        if setup.is_small:
+            names += ["restore_lost_member", "long_absence", "long_absence"]
+            names += ["recycle_constantly", "recycle_last_worker"] * 3 * setup.is_durable
+        if setup.is_small and hosts == 2:
+            weight = 1 + 6 * setup.is_durable + 6 * (setup.large_host is not None)
+            names += ["lose_larger_host"] * weight
         names += ["scale_out"] * (hosts <= setup.hosts)
         names += ["scale_in"] * 2 * bool(self._removable_hosts())
         names += ["partition"] * 2 * (hosts <= setup.hosts or not setup.sets_expected)
         if setup.is_durable:
             names += ["rolling_restart", "full_stop", "ordered_stop", "crash_loop"] * 2
             names += ["power_failure", "power_failure_with_a_lost_disk"]
-        return names
+            names += ["restart_from_old_copy"] * (6 if setup.uses_exact_limits else 1)
+        return [name for name in names if not (setup.keeps_hosts and name in HOST_CHANGES)]
 
     def draw(self, names: list[str]) -> str:
         """Return one of `names`, with random additions."""
@@ -125,13 +143,17 @@ class Operator:
             await trio.sleep(2)
 
     async def finish(self) -> None:
-        """Let the cluster recover, check all data, undo some damage, and erase an entry."""
+        """Let the cluster recover, check all data, and make the checks that change the data."""
         await trio.sleep(1)
         await self._recovery.recover()
         await self._recovery.check_agreement()
         if self._setup.is_small:
             await self._clients.restores.undo_damage(self._random.choice(self._fleet.running))
         await self._clients.erasures.erase_oldest(self._random.choice(self._fleet.running))
+        if self._setup.uses_exact_limits:
+            await self._clients.limits.exhaust()
+        if self._setup.is_small:
+            await self._recovery.wait_until_freed()
         await self._clients.check_all(self._random.choice(self._fleet.running))
 
     # Planned operations.
@@ -170,10 +192,17 @@ class Operator:
         """Restart a few processes on their hosts, as `max_requests` does."""
         for _ in range(4):
             await self._orchestrator.wait_until_ready()
-            process = self._random.choice(self._fleet.running)
-            await self._orchestrator.stop([process])
-            await self._start(process.host)
+            await self._recycle(self._random.choice(self._fleet.running))
             await trio.sleep(self._random.choice([0, 1]))
+
+    async def recycle_constantly(self) -> None:
+        """Restart the processes in turn, so that none lives until its own clock is trusted."""
+
+        async def restart_in_turn() -> None:
+            for process in self._shuffled(self._fleet.running):
+                await self._recycle(process)
+
+        await self._restart_until_freed(restart_in_turn)
 
     async def scale_out(self) -> None:
         """Add one or two hosts."""
@@ -243,12 +272,45 @@ class Operator:
         host = self._random.choice(self._fleet.hosts())
         with self._timeline.fault(f"outage of the host {host}", is_split=True):
             heal = self._fleet.isolate([host])
-            await trio.sleep(self._random.choice([0, 1, 12]))
+            await trio.sleep(self._random.choice([0, 0, 10, 25]))
+            self._timeline.record_step("the outage continues")
+            await trio.sleep(self._random.choice([0, 0.5, 0.5]))
             async with trio.open_nursery() as nursery:
                 await nursery.start(self._stop, host)
                 await trio.sleep(self._random.choice([2, 6, 15]))
                 heal()
         await self._start(self._replacement(host))
+
+    async def long_absence(self) -> None:
+        """Cut off a host that renews data, while another host deletes it and floods the log."""
+        clients, absent = self._clients, self._random.choice(self._fleet.running)
+        writer = self._random.choice([p for p in self._fleet.running if p.host != absent.host])
+        keys = [f"login {current_time()} {number}" for number in range(4)]
+
+        async def write_all(process: Process, value: str | None) -> None:
+            for key in keys:
+                clients.maps.write(process, key, value)
+            async with trio.open_nursery() as nursery:
+                for key in keys * self._setup.uses_shards:
+                    nursery.start_soon(clients.shards.write, process, key, value)
+
+        await write_all(writer, "created")
+        leases = [clients.leases.create(absent, 4) for _ in range(3 * self._setup.uses_counters)]
+        await clients.sync(absent, "all")
+        with self._timeline.fault(f"absence of the host {absent.host}", is_split=True):
+            heal = self._fleet.isolate([absent.host])
+            leases += [clients.leases.create(writer, 0.05) for _ in leases]
+            await trio.sleep(0.1)
+            for lease in leases:
+                clients.leases.renew(absent, lease)
+            await write_all(absent, "renewed")
+            await trio.sleep(self._random.choice([0.1, 6]))
+            await write_all(writer, None)
+            clients.maps.flood(writer)
+            if self._setup.uses_shards and self._random.random() < 0.5:
+                await clients.shards.flood(writer)
+            await trio.sleep(12)
+            heal()
 
     async def overwrite_bursts(self) -> None:
         """Overwrite the same keys at several hosts, during outages of one host and after them."""
@@ -270,6 +332,46 @@ class Operator:
         self._clients.maps.overwrite(process)
         self._clients.values.change_all(process)
         await trio.sleep(0.1)
+
+    async def lose_larger_host(self) -> None:
+        """Lose the larger of two hosts for a long time, and restart the survivors together."""
+        fleet, orchestrator = self._fleet, self._orchestrator
+        host = max(self._shuffled(fleet.hosts()), key=lambda each: len(fleet.on(each)))
+        with self._timeline.fault(f"loss of the host {host}", is_split=True):
+            heal = fleet.isolate([host])
+            await orchestrator.kill(fleet.on(host), lost_disks=fleet.on(host))
+            await self._restart_until_freed(self._restart_survivors)
+            heal()
+            await self._start(host)
+            await orchestrator.wait_until_ready()
+
+    async def recycle_last_worker(self) -> None:
+        """Stop all processes but one, and recycle that one as if it were the only worker."""
+        hosts = self._fleet.hosts()
+        with self._timeline.fault("shutdown of all processes but one", is_split=True):
+            await self._orchestrator.stop(self._shuffled(self._fleet.running)[1:])
+            await self._restart_until_freed(self._restart_survivors)
+            await self._start_staggered(hosts)
+
+    async def _restart_survivors(self) -> None:
+        if self._setup.is_durable:
+            await self._orchestrator.restart(self._fleet.running)
+
+    async def restart_from_old_copy(self) -> None:
+        """Restart a process, and then again from the data directory of its first restart."""
+        old = self._random.choice(self._fleet.running)
+        await self._orchestrator.stop([old])
+        put_back = self._fleet.copy_disk(old.host, old.worker)
+        new = self._orchestrator.spawn(old.host, old.worker)
+        await self._orchestrator.wait_until_ready()
+        await trio.sleep(1)
+        with self._timeline.fault(f"restart of {old} from an old copy", is_split=False):
+            await self._orchestrator.stop([new])
+            put_back()
+            self._timeline.lost_disks.add(old.name)
+            self._clients.shards.excuse_losses()
+            await self._start(old.host)
+            await self._orchestrator.wait_until_ready()
 
     async def restore_lost_member(self) -> None:
         """Lose a member, reset its counters in stages, and restore its last, unsent increments.
@@ -332,6 +434,35 @@ class Operator:
 
     # Steps.
 
+    async def _recycle(self, process: Process) -> None:
+        await self._orchestrator.wait_until_ready()
+        # A fault may have killed the process meanwhile.
+        if process in self._fleet.running:
+            await self._orchestrator.stop([process])
+            await self._start(process.host)
+
+    async def _restart_until_freed(self, restart: Callable[[], Awaitable[None]]) -> None:
+        """Call `restart` until the cluster's time is trusted, and check the young processes."""
+        timeline, ttl, earlier_faults = self._timeline, 0.3, len(self._timeline.faults)
+        await trio.sleep(FREEING_SECONDS)
+        while current_time() < TRUSTED_AFTER_SECONDS:
+            await restart()
+            await trio.sleep(TRUSTED_AFTER_SECONDS / 2)
+        # These entries expire during the last restart, so their writers cannot free them.
+        for process in [each for each in self._fleet.running if each.node]:
+            self._clients.maps.write_short_lived(process, ttl)
+        before = current_time() + ttl + EXPIRY_TOLERANCE_SECONDS
+        await restart()
+        await self._orchestrator.wait_until_ready()
+        await trio.sleep(FREEING_SECONDS)
+        # A new fault can delay any removal. Names also wait for absent members, and shards for
+        # their transfers (A15).
+        if any(fault.ended >= before for fault in timeline.faults[earlier_faults:]):
+            return
+        kinds = {"with_names": not timeline.faults, "with_shards": not self._setup.is_large}
+        if found := self._recovery.find_expired_data(before, **kinds):
+            timeline.fail(f"the members keep data that expired before {before:.3f}: {found}")
+
     async def _start_staggered(self, hosts: list[int]) -> None:
         for host in self._shuffled(hosts):
             await self._start(host)
@@ -340,7 +471,8 @@ class Operator:
 
     def _replacement(self, host: int) -> int:
         """Return the host on which the processes of `host` start again."""
-        is_fixed = self._setup.has_fixed_names or host in self._setup.seed_hosts
+        setup = self._setup
+        is_fixed = setup.has_fixed_names or setup.keeps_hosts or host in setup.seed_hosts
         return host if is_fixed else self._fleet.new_host()
 
     def _removable_hosts(self) -> list[int]:

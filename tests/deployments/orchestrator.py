@@ -33,7 +33,7 @@ class Orchestrator:
         """Start the workers that are missing on `hosts`."""
         await self._timeline.wait_until(lambda: self.failed_host not in hosts, "the host is back")
         for host in hosts:
-            for worker in range(self._setup.workers):
+            for worker in self._setup.workers_on(host):
                 if all(each.worker != worker for each in self._fleet.on(host)):
                     self.spawn(host, worker)
 
@@ -57,6 +57,12 @@ class Orchestrator:
             await _wait_for_exit(processes)
             return
         self._timeline.fail(f"{processes} have not all left after {MAX_LEAVE_SECONDS} s")
+
+    async def restart(self, processes: list[Process]) -> None:
+        """Stop `processes` together, and start them again in their places."""
+        await self.stop(processes)
+        for process in processes:
+            self.spawn(process.host, process.worker)
 
     async def kill(self, processes: list[Process], lost_disks: Iterable[Process] = ()) -> None:
         """Kill `processes`, and destroy the disks of `lost_disks`."""

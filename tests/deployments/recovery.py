@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 
+import trio
 from trio import current_time
 
-from tests.deployments.allowances import WAIT_TIMEOUT_SECONDS
+from tests.deployments import garbage
+from tests.deployments.allowances import MAX_FREEING_SECONDS, WAIT_TIMEOUT_SECONDS
 from tests.deployments.clients import Clients
 from tests.deployments.fleet import Process
 from tests.deployments.timeline import Timeline
@@ -74,6 +77,31 @@ class Recovery:
             # The members may not be waiting for this name.
             with suppress(ValueError):
                 self._fleet.running[0].node.force_leave(name, disk_gone=True)
+
+    def find_expired_data(
+        self, before: float, *, with_names: bool = True, with_shards: bool = True
+    ) -> dict[Process, list[bytes]]:
+        """Return the keys that expired before the time `before`, by the members that store them."""
+        found = {}
+        for process in [each for each in self._fleet.running if each.node]:
+            keys = garbage.find_entries(process, before)
+            if with_shards:
+                keys += garbage.find_sharded_entries(process, before)
+            if with_names:
+                keys += garbage.find_names(
+                    process, self._clients.leases.list_expired(process, before)
+                )
+            if keys:
+                found[process] = keys[:3]
+        return found
+
+    async def wait_until_freed(self) -> None:
+        """Check that the members free all entries and names that have expired so far."""
+        find = partial(self.find_expired_data, current_time())
+        with trio.move_on_after(MAX_FREEING_SECONDS):
+            await self._wait_until(lambda: not find(), "expired data is freed", 1)
+        if found := find():
+            self._timeline.fail(f"the members do not free expired data: {found}")
 
     async def check_agreement(self) -> None:
         nodes = [each.node for each in self._fleet.running]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
 SLOW_LINK_BYTES_PER_SECOND = 40_000
@@ -13,6 +13,9 @@ DISTANT_LINK_DELAY_SECONDS = 0.04
 DISTANT_LINK_BYTES_PER_SECOND = 150_000
 
 SLOW_COMMIT_SECONDS = 0.3
+
+MAX_WORKERS = 4
+"""The processes on a large host. Beside one other process, they are most of the cluster."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,7 +33,9 @@ class Setup:
     """What `join` lists: "one" host, "several" hosts, or a "dns" name for all running processes."""
     hosts: int
     workers: int
-    """The number of processes on each host."""
+    """The number of processes on each host, except for `large_host`."""
+    large_host: int | None
+    """The host that has `MAX_WORKERS` processes."""
     is_large: bool
     """Whether the data is large for the links."""
     uses_shards: bool
@@ -38,6 +43,8 @@ class Setup:
     uses_counters: bool
     """Without counters and shards, a leaver needs no successor, which could hide a bad handoff."""
     sets_expected: bool
+    uses_exact_limits: bool
+    """Whether clients use exact limiters, for which `expected` lists the members' names."""
     loss: float
     commit_seconds: float
     """How long a disk takes to commit a transaction."""
@@ -58,15 +65,17 @@ class Setup:
         handicaps = ["nothing", "slow link", "slow link"]
         handicaps += ["slow disk", "slow disk", "no disk"] * has_disks
         is_minimal = random.random() < 0.2
-        return cls(
+        setup = cls(
             is_small=is_small,
             has_disks=has_disks,
             has_fixed_names=random.random() < 0.75,
             seeds=random.choice(["one", "several", "dns", "dns"]),
             hosts=random.choice(hosts[workers]),
             workers=workers,
+            large_host=None,
             is_large=random.random() < 0.15,
             sets_expected=random.random() < 0.4,
+            uses_exact_limits=False,
             loss=random.choice([0, 0, 0.01]),
             commit_seconds=random.choice([0.001, 0.02, 0.1]),
             uses_shards=random.random() < 0.9 and not is_minimal,
@@ -75,6 +84,14 @@ class Setup:
             handicap=random.choice(handicaps),
             handicaps_new_hosts=random.random() < (0.6 if is_minimal else 0.25),
         )
+        if random.random() < 0.1:
+            setup = replace(setup, hosts=2, workers=1, large_host=random.randrange(2))
+        if setup.has_fixed_names and random.random() < (0.6 if setup.is_durable else 0.1):
+            setup = replace(setup, sets_expected=True, uses_exact_limits=True)
+        return setup
+
+    def workers_on(self, host: int) -> range:
+        return range(MAX_WORKERS if host == self.large_host else self.workers)
 
     def handicap_of(self, host: int) -> str:
         is_affected = host >= self.hosts if self.handicaps_new_hosts else host % 3 == 1
@@ -98,9 +115,28 @@ class Setup:
     @property
     def size(self) -> int:
         """The usual number of processes."""
-        return self.hosts * self.workers
+        return sum(len(self.workers_on(host)) for host in range(self.hosts))
+
+    @property
+    def expected(self) -> list[str] | int | None:
+        """The setting `expected`."""
+        if self.uses_exact_limits:
+            return [
+                fixed_name(h, worker) for h in range(self.hosts) for worker in self.workers_on(h)
+            ]
+        return self.size if self.sets_expected else None
+
+    @property
+    def keeps_hosts(self) -> bool:
+        """Whether no operation may add, remove or replace a host (P4)."""
+        return self.uses_exact_limits or self.large_host is not None
 
     @property
     def seed_hosts(self) -> range:
         """The hosts whose addresses are in `join`. These hosts are never replaced."""
         return range({"one": 1, "several": min(3, self.hosts), "dns": 0}[self.seeds])
+
+
+def fixed_name(host: int, worker: int) -> str:
+    """Return the name of a member in a setup with `has_fixed_names`."""
+    return f"host{host}-{worker}"

@@ -53,6 +53,112 @@ MUTANTS = {
         "gossip.expiry.expiry_commands:ExpiryCommands.drop_now", "has_deadline or hidden", "hidden"
     ),
     "reset-part-is-used-again": Bug("crdt.core.lanes:LaneWriter.new_part", "+= 1", "= 1"),
+    # Short-lived processes.
+    "trust-starts-over-in-each-process": Bug(
+        "gossip.cluster_clock:ClusterClock.is_trusted.fget",
+        "self._is_unbroken or has_agreed or ",
+        "",
+    ),
+    "confirmed-time-is-not-inherited": Bug(
+        "gossip.cluster_clock:ClusterClock._inherit", "if confirmed_time and", "if False and"
+    ),
+    # Long logs and eviction.
+    "overwrites-end-the-wait": Bug(
+        "gossip.replication.stability:Stability._stable_context",
+        "self._store.has_garbage(self._timing.horizon_events)",
+        "self._log_length() >= self._timing.horizon_events",
+    ),
+    "overwrites-end-the-wait-of-shards": Bug(
+        "gossip.sharding.expiry:ShardExpiry.tombstone_bound",
+        "len(replica.shard.tombstones)",
+        "replica.shard.seen.count_dots()",
+    ),
+    "eviction-collects-tombstones": Bug(
+        "crdt.store.garbage_collector:GarbageCollector.evict",
+        "log.evicted.add_garbage(key, replica, counter)",
+        "self._collect_key(key, kernel.context)",
+    ),
+    # Exact limiters.
+    "leaver-discards-its-quota": Bug(
+        "gossip.persistence:Persistence.take_quotas", "if saved is None", "if True"
+    ),
+    "resumption-forgets-usage": Bug(
+        "gossip.coordination.quota_borrowing:ExactRateLimits.add_usage",
+        "share.used += used",
+        "pass",
+    ),
+    "old-copy-resumes-quota-again": Bug(
+        "gossip.coordination.quota_resumption:QuotaResumption._on_claim",
+        "continues_claim or is_newer",
+        "True",
+    ),
+    # Unequal hosts.
+    "load-limit-keeps-replicas-on-one-host": Bug(
+        "gossip.sharding.host_spreading:spread_across_hosts", "spreading is Spreading.FULL", "False"
+    ),
+    # Acknowledgments of third members' writes.
+    "ack-ignores-third-members": Bug(
+        "gossip.replication.ack_server:AckServer.on_request", "if request.other_dots", "if False"
+    ),
+    # Writes and restarts just after a deadline.
+    "late-write-keeps-the-deadline": Bug(
+        "gossip.expiry.cutoff_writer:CutoffWriter.before_write", "is_final=True", "is_final=False"
+    ),
+    "restart-forgets-passed-deadline": Bug(
+        "gossip.expiry.expiry_state:was_saved_before", "return True", "return False"
+    ),
+    "late-deadline-expires-later-writes": Bug(
+        "gossip.expiry.expired_names:ExpiredNames._evaluate",
+        "self.upcoming.get(name, ())",
+        "self.upcoming.get(name, [*filter(is_deadline, writes)] * (name not in self.expired))",
+    ),
+    # Outages during a leave.
+    "leaver-ignores-failed-members": Bug(
+        "gossip.lifecycle.handoff:Handoff.is_still_needed", "self.unreachable_members(now)", "False"
+    ),
+    "leaver-abandons-its-shards": Bug(
+        "gossip.lifecycle.shard_wait:should_wait_for_shards",
+        "progress.has_endangered_writes()",
+        "False",
+    ),
+    # Races in shards.
+    "handoff-needs-only-one-holder": Bug(
+        "gossip.sharding.replica_handoff:ReplicaHandoff.drop_if_confirmed",
+        "complete.issuperset(holders)",
+        "bool(complete)",
+    ),
+    "increment-ignores-other-replicas": Bug(
+        "gossip.sharding.executor:WriteExecutor._apply_unrecorded",
+        "if remote is not None:",
+        "if False:",
+    ),
+    "increment-uses-an-outdated-read": Bug(
+        "gossip.sharding.read_before_write:ReadBeforeWrite._report",
+        "if latest.stamp > stamp or",
+        "if latest.stamp or",
+    ),
+    "retried-increment-is-applied-again": Bug(
+        "gossip.sharding.operation_history:OperationHistory.get",
+        "self._by_id.get(operation_id)",
+        "None",
+    ),
+    # Batches in streams.
+    "push-overtakes-its-batch": Bug(
+        "crdt.store.store:Store.is_missing_batches",
+        "not covered.covers(missing)",
+        "False",
+    ),
+    # Restore options.
+    "undelete-overwrites-sharded-entries": Bug(
+        "gossip.restore.sharded:ShardPlanner.plan",
+        "else options.overwrite",
+        "else options.undelete",
+    ),
+    "restore-ignores-only": Bug(
+        "gossip.restore.selection:is_selected",
+        "options.only is None or name_of(key) in options.only",
+        "True",
+    ),
 }
 
 

@@ -6,7 +6,10 @@ import socket
 from base64 import b64encode
 from collections.abc import Callable
 from contextvars import ContextVar
+from copy import deepcopy
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import count
 
 import trio
 from trio._core._run import GLOBAL_RUN_CONTEXT
@@ -29,7 +32,9 @@ from tests.deployments.setups import (
     SLOW_COMMIT_SECONDS,
     SLOW_LINK_BYTES_PER_SECOND,
     Setup,
+    fixed_name,
 )
+from tests.deployments.thresholds import HORIZON_EVENTS
 
 SERVICE_NAME = "members.service"
 
@@ -65,9 +70,10 @@ class SimulatedFleet(Fleet):
         addresses = [
             Address(f"10.0.0.{host + 1}", 7847 + worker)
             for host in range(MAX_HOSTS)
-            for worker in range(setup.workers)
+            for worker in setup.workers_on(host)
         ]
         faults = Faults(loss=setup.loss, bandwidth=SLOW_LINK_BYTES_PER_SECOND * setup.is_large)
+        self._cut_numbers = count()
         self._wire = Wire(addresses, run.seed, faults, run.trace)
         self._slots = {
             str(address): AppHost(index, address, run.seed, self._wire, run.trace)
@@ -84,7 +90,7 @@ class SimulatedFleet(Fleet):
 
     def spawn(self, host: int, worker: int, *, observer: bool = False) -> Process:
         setup, slot = self.setup, self._slot(host, worker)
-        name = f"host{host}-{worker}"
+        name = fixed_name(host, worker)
         if not setup.has_fixed_names:
             name = "pod-" + derive_bytes(self._run.seed, "name", len(self.processes), size=3).hex()
             self.destroy_disk(host, worker)
@@ -101,9 +107,11 @@ class SimulatedFleet(Fleet):
             secret=b64encode(derive_bytes(self._run.seed, "secret")),
             data_dir="data" if setup.has_disk(host) else None,
             tags=setup.tags_of(host),
-            expected=setup.size if setup.sets_expected else None,
+            expected=setup.expected,
             observer=observer,
         )
+        if setup.is_small:
+            config = replace(config, horizon_events=HORIZON_EVENTS)
         node = Node(config)
         process = SimulatedProcess(
             name=name,
@@ -138,6 +146,10 @@ class SimulatedFleet(Fleet):
     def destroy_disk(self, host: int, worker: int) -> None:
         self._slot(host, worker).files = {}
 
+    def copy_disk(self, host: int, worker: int) -> Callable[[], object]:
+        slot = self._slot(host, worker)
+        return partial(setattr, slot, "files", deepcopy(slot.files))
+
     async def pause(self, processes: list[Process], seconds: float) -> None:
         """Run no task of `processes` for `seconds`, as after `SIGSTOP`. Datagrams queue up."""
         pause = _Pause(processes)
@@ -165,12 +177,12 @@ class SimulatedFleet(Fleet):
                 network.set_link(other.slot.index, slot.index, slow)
 
     def cut(self, hosts: set[int], others: set[int]) -> Callable[[], object]:
-        network, workers = self._wire.network, range(self.setup.workers)
+        network, workers_on = self._wire.network, self.setup.workers_on
         inside, outside = (
-            frozenset(self._slot(host, worker).index for host in side for worker in workers)
+            frozenset(self._slot(host, each).index for host in side for each in workers_on(host))
             for side in (hosts, others)
         )
-        name = f"{sorted(hosts)} at {now()}"
+        name = f"cut {next(self._cut_numbers)}"
         blocked = dict.fromkeys(sorted(inside), outside) | dict.fromkeys(sorted(outside), inside)
         network.cut(name, blocked, now(), 0, refuses=False)
         return lambda: network.cuts.pop(name)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from random import Random
 
+from coterie.gossip.timing import SECOND
 from coterie.sim.plans.thresholds import THRESHOLDS
 
 COMPACTION = {
@@ -17,6 +18,26 @@ COMPACTION = {
     "gossip.replication.pull_responses.MIN_OVERWRITES_FOR_COMPACTION": 16,
 }
 """With these values, a short history compacts its metadata several times."""
+
+TRUSTED_AFTER_SECONDS = 16
+
+EXPIRY_SECONDS = {
+    "gossip.cluster_clock.TRUSTED_AFTER_NS": TRUSTED_AFTER_SECONDS,
+    "gossip.cluster_clock.READING_INTERVAL_NS": TRUSTED_AFTER_SECONDS,
+    "gossip.expiry.entry_expiry.EXPIRED_RETENTION_NS": 2,
+    "gossip.expiry.entry_expiry.OVERDUE_GRACE_NS": 5,
+    "gossip.expiry.removal_scheduler.OVERDUE_GRACE_NS": 5,
+    "gossip.expiry.removal_scheduler.MAX_RETRY_INTERVAL_NS": 1,
+    "gossip.expiry.removal_scheduler.TAKEOVER_DELAY_NS": 1,
+    "gossip.sharding.expiry.SCAN_INTERVAL_NS": 5,
+    "gossip.sharding.expiry.TOMBSTONE_RETENTION_NS": 6,
+}
+"""With these waits, the members free expired data and tombstones within a history. The grace period
+and the scan interval exceed `FREEING_SECONDS`, so a short-lived process cannot wait for either.
+"""
+
+HORIZON_EVENTS = 300
+"""The setting `horizon_events`. A flood exceeds it, but the deletes of an absence do not (P10)."""
 
 SLICES = (
     "backup_keys collected_keys compacted_part direct_datagrams expired_keys moved_shard_bytes"
@@ -30,7 +51,7 @@ SLICE_PROBABILITY = 0.4
 
 def draw_thresholds(random: Random) -> dict[str, int]:
     """Return the values for a small history, by the paths of their constants."""
-    values = {**COMPACTION}
+    values = COMPACTION | {path: seconds * SECOND for path, seconds in EXPIRY_SECONDS.items()}
     for name in SLICES:
         constants, low, high = THRESHOLDS[name]
         if random.random() < SLICE_PROBABILITY:

@@ -53,7 +53,7 @@ class Timeline:
         self.lost_names: set[str] = set()
         """The killed members that have neither returned nor been forced to leave."""
         self.lost_disks: set[str] = set()
-        """The names of the members whose disks were destroyed."""
+        """The names of the members whose disks were destroyed, or replaced by old copies."""
 
     def fail(self, problem: str) -> None:
         """Raise `ViolationError`, without waiting for the nodes to leave."""
@@ -99,6 +99,10 @@ class Timeline:
 
     def has_split_since(self, time: float) -> bool:
         return self.start_of_split(time) < math.inf
+
+    def has_lost_state(self) -> bool:
+        """Return whether any member was killed, or has lost its latest data directory."""
+        return bool(self.lost_disks) or any(p.is_killed for p in self.members_since(-math.inf))
 
     def is_stable_since(self, time: float) -> bool:
         """Return whether the same members have been ready since just before `time`, unharmed."""

@@ -98,9 +98,8 @@ def run_history(seed: int, plan: Plan, **overrides: object) -> list[str]:
     random, is_local = Random(f"deployment {seed}"), seed % LOCAL_EVERY == 0
     setup = replace(Setup.draw(random, is_small=False), loss=0, commit_seconds=0.02, **overrides)
     if is_local:
-        setup = replace(
-            setup, has_fixed_names=True, workers=1, sets_expected=False, handicap="nothing"
-        )
+        setup = replace(setup, has_fixed_names=True, workers=1, large_host=None, handicap="nothing")
+        setup = replace(setup, sets_expected=False, uses_exact_limits=False)
     directory = Path(tempfile.mkdtemp(prefix="coterie-soak-"))
     counts, performed, failures = Counter(), [], []
 

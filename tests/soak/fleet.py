@@ -17,7 +17,7 @@ from coterie.gossip import Address
 from coterie.node import Config, Node
 from coterie.node.configuration.key_derivation import new_secret
 from tests.deployments.fleet import MAX_HOSTS, Fleet, Process
-from tests.deployments.setups import Setup
+from tests.deployments.setups import MAX_WORKERS, Setup, fixed_name
 from tests.deployments.timeline import ViolationError
 from tests.node.workers import clean_up
 from tests.ports import reserve_ports
@@ -71,7 +71,7 @@ class RealFleet(Fleet):
         self._application = f"soak-{token_hex(4)}" if is_local else None
         self._secret = new_secret()
         self._network = f"127.0.{1 + randbelow(250)}"
-        self._ports = reserve_ports(setup.workers)
+        self._ports = reserve_ports(MAX_WORKERS)
         self._cuts: list[tuple[set[int], set[int]]] = []
 
     def close(self) -> None:
@@ -90,9 +90,19 @@ class RealFleet(Fleet):
     def destroy_disk(self, host: int, worker: int) -> None:
         shutil.rmtree(self._directory / f"data-{host}-{worker}", ignore_errors=True)
 
+    def copy_disk(self, host: int, worker: int) -> Callable[[], object]:
+        disk = self._directory / f"data-{host}-{worker}"
+        copy = shutil.copytree(disk, self._directory / f"copy-{token_hex(3)}")
+
+        def put_back() -> None:
+            self.destroy_disk(host, worker)
+            copy.rename(disk)
+
+        return put_back
+
     def spawn(self, host: int, worker: int, *, observer: bool = False) -> Process:
         setup, disk = self.setup, self._directory / f"data-{host}-{worker}"
-        name = f"host{host}-{worker}" if setup.has_fixed_names else f"pod-{token_hex(3)}"
+        name = fixed_name(host, worker) if setup.has_fixed_names else f"pod-{token_hex(3)}"
         if not setup.has_fixed_names:
             self.destroy_disk(host, worker)
         if not observer:
@@ -134,7 +144,7 @@ class RealFleet(Fleet):
             secret=self._secret,
             data_dir=disk if setup.has_disk(host) else None,
             tags=setup.tags_of(host),
-            expected=setup.size if setup.sets_expected else None,
+            expected=setup.expected,
             fault_injection=True,
         )
 
@@ -197,6 +207,6 @@ class RealFleet(Fleet):
         return [
             self._address(other, worker)
             for other in range(MAX_HOSTS)
-            for worker in range(self.setup.workers)
+            for worker in self.setup.workers_on(other)
             if any(all(side & {host, other} for side in cut) for cut in self._cuts)
         ]

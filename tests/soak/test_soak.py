@@ -8,6 +8,7 @@ from tests.soak.deployments import fixed_plan, run_history
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 SMALL = {"hosts": 3, "workers": 1, "is_large": False, "seeds": "dns", "handicap": "nothing"}
+SMALL |= {"large_host": None, "uses_exact_limits": False}
 
 
 def test_soak_loses_no_write_and_leaks_no_resource() -> None:

@@ -42,6 +42,11 @@ class Workload(ABC):
     def _sample(self, items, limit: int) -> list:
         return self._random.sample([*items], min(limit, len(items)))
 
+    def _lose_datagrams(self, process: Process, delay: float = 0) -> None:
+        """Lose what `process` and a random host send to each other after `delay`."""
+        fleet = self._timeline.fleet
+        fleet.lose_datagrams(process.host, self._random.choice(fleet.alive).host, delay)
+
     def _draw_map_write(self) -> tuple[str, str | None, float | None]:
         """Return a key, a value or None for a delete, and a TTL."""
         draw, value = self._random.random(), self._unique("value")

@@ -13,7 +13,7 @@ KEYS = "abcdef"
 
 PADDING = "." * 500
 
-CHECK_DELAYS_SECONDS = (0.0005, 0.0005, 0.001, 0.002, 0.005, 0.04, 0.01)
+CHECK_DELAYS_SECONDS = (0.0005, 0.0005, 0.001, 0.003, 0.025, 0.012)
 """A partial batch may be visible only until the next datagram arrives."""
 
 
@@ -27,12 +27,20 @@ class Batches(Workload):
     async def request(self, process: Process) -> None:
         name = f"batches of {process.name} at {process.spawned_at}"
         if not self._versions[name] or self._random.random() < 0.3:
+            self._lose_datagrams(process)
+            await trio.sleep(0.001)
+            await trio.lowlevel.checkpoint_if_cancelled()
+            self._ledger.write(process, _write_all, name, self._versions[name] + 1)
             self._versions[name] += 1
-            self._ledger.write(process, _write_all, name, self._versions[name])
+            await self._watch(name)
         # A member that has missed the batch must not learn its version from this write.
         self._ledger.write(process, _write, name, self._random.choice(KEYS), self._versions[name])
+        await self._watch(name)
+
+    async def _watch(self, name: str) -> None:
         for delay in CHECK_DELAYS_SECONDS:
             await trio.sleep(delay)
+            await trio.lowlevel.checkpoint_if_cancelled()
             for reader in self._timeline.fleet.running:
                 self._check(reader, [name])
 

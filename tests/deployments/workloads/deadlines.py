@@ -8,6 +8,7 @@ from typing import NamedTuple
 import trio
 from trio import current_time
 
+from tests.deployments.allowances import MAX_HIDING_SECONDS
 from tests.deployments.fleet import Process
 from tests.deployments.ledger import Write
 from tests.deployments.workloads.base import Workload
@@ -47,10 +48,13 @@ class LeaseState(NamedTuple):
     items: set[int]
     deadline: Write | None
     """The call of `expire` that is in effect."""
+    hidden_until: float | None = None
+    """Set if the writer did not know that the lease had expired. No change follows then (P7)."""
 
     def allows(self, found: Reading, began: float) -> bool:
         if self.deadline is None:
-            return found == (self.items, None, True)
+            is_hidden = found == EMPTY and began < (self.hidden_until or 0)
+            return is_hidden or found == (self.items, None, True)
         earliest, latest = self.deadline.earliest_expiry, self.deadline.latest_expiry
         if began > latest:
             return found == EMPTY
@@ -73,14 +77,18 @@ class Leases(Workload):
         if not active or self._random.random() < 0.25:
             self.create(process)
         for lease in self._sample(active, 2):
-            self._change_if_known(process, lease)
+            self._change_if_known(process, lease, *self._draw_change())
 
-    def create(self, process: Process) -> str:
+    def create(self, process: Process, ttl: float | None = None) -> str:
         """Create a lease with a deadline, and return its name."""
         self._leases[lease := self._unique("lease")] = []
-        ttl = self._random.choice(LEASE_TTLS_SECONDS + SHORT_TTLS_SECONDS)
+        ttl = ttl or self._random.choice(LEASE_TTLS_SECONDS + SHORT_TTLS_SECONDS)
         self._change(process, lease, "add", ttl)
         return lease
+
+    def renew(self, process: Process, lease: str) -> None:
+        """Extend the deadline of `lease`, or add an item if `process` has missed its expiry."""
+        self._change_if_known(process, lease, "expire", 3000)
 
     async def write_after_deadline(self, process: Process) -> None:
         """Use the name that expires next again, before the members have agreed on its expiry."""
@@ -91,16 +99,30 @@ class Leases(Workload):
             time, lease = min(upcoming)
             await trio.sleep_until(time + self._random.choice([0.001, 0.01, 0.1]))
             await trio.lowlevel.checkpoint_if_cancelled()
-            self._change_if_known(process, lease)
+            self._change_if_known(process, lease, *self._draw_change())
 
-    def _change_if_known(self, process: Process, lease: str) -> None:
+    def _draw_change(self) -> tuple[str, float | None]:
+        action = self._random.choice(["add", "add", "expire", "expire", "drop", "empty"])
+        return action, self._random.choice([None, None, None, 3000, *LEASE_TTLS_SECONDS])
+
+    def _change_if_known(
+        self, process: Process, lease: str, action: str, ttl: float | None
+    ) -> None:
         states, is_known = self._leases.get(lease), self._ledger.knowledge_of(process)
-        if not states or self._may_have_missed_deadline(process, states):
+        if not states or states[-1].hidden_until or self._may_have_missed_deadline(process, states):
             return
         if len(states) < MAX_ITEMS and all(is_known(state.change) for state in states):
-            action = self._random.choice(["add", "add", "expire", "expire", "drop", "empty"])
-            ttl = self._random.choice([None, None, None, 3000, *LEASE_TTLS_SECONDS])
             self._change(process, lease, action, ttl)
+        elif len(states) == 1 and current_time() > states[0].change.expired_at:
+            self._add_unaware(process, states)
+
+    def _add_unaware(self, process: Process, states: list[LeaseState]) -> None:
+        """Add an item to a lease of whose expiry `process` has not heard. The item must survive."""
+        creation, container, *_ = states[0]
+        if isinstance(container, (Map, Set)):
+            write = self._ledger.write(process, container.add, 1)
+            hidden_until = creation.latest_expiry + MAX_HIDING_SECONDS
+            states.append(LeaseState(write, container, {1}, None, hidden_until))
 
     def _may_have_missed_deadline(self, process: Process, states: list[LeaseState]) -> bool:
         """Return whether `process` may not know yet that its own writes have expired (A13)."""
@@ -115,7 +137,7 @@ class Leases(Workload):
 
     def _change(self, process: Process, lease: str, action: str, ttl: float | None) -> None:
         states = self._leases[lease]
-        _, old, items, deadline = states[-1] if states else (None, None, set(), None)
+        _, old, items, deadline = states[-1][:4] if states else (None, None, set(), None)
         if deadline and current_time() > deadline.expired_at:
             action, items, deadline = "add", set(), None
         elif deadline and current_time() >= deadline.earliest_expiry:
@@ -134,6 +156,16 @@ class Leases(Workload):
         if ttl or action != "add":
             deadline = write if ttl else None
         states.append(LeaseState(write, new, items, deadline))
+
+    def list_expired(self, process: Process, before: float) -> list[str]:
+        """Return the leases that `process` must know to have expired before the time `before`."""
+        is_known = self._ledger.knowledge_of(process)
+        return [
+            lease
+            for lease, states in self._leases.items()
+            if (deadline := states[-1].deadline) and deadline.expired_at < before
+            if all(is_known(state.change) for state in states)
+        ]
 
     async def check_all(self, process: Process) -> None:
         self._check(process, [*self._leases])

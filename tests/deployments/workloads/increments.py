@@ -61,6 +61,9 @@ class Increments(Workload):
         increments.append(increment := Increment(process, began))
         self._next_increment.set()
         self._next_increment = trio.Event()
+        if self._random.random() < 0.3:
+            # The loss of a response makes the caller retry an increment that has been applied.
+            self._lose_datagrams(process, self._random.choice([0.0003, 0.001]))
         try:
             table = process.node.sharded(NAME)
             total = await table.write(key, amount, None, self._timeout, Operation.INCREMENT)

@@ -10,6 +10,7 @@ from coterie.node import NodeError
 from tests.deployments.allowances import SEED_WAIT_SECONDS
 from tests.deployments.fleet import Process
 from tests.deployments.ledger import Write, allowed_values, context_of
+from tests.deployments.thresholds import HORIZON_EVENTS
 from tests.deployments.workloads.base import HOT_KEYS, Workload
 
 REGISTER = "register"
@@ -28,28 +29,36 @@ class Maps(Workload):
 
     def fill(self, process: Process) -> None:
         for key, value in self._initial_entries().items():
-            self._write(process, key, value)
+            self.write(process, key, value)
 
     async def request(self, process: Process) -> None:
         self._check(process, self._sample(self._writes, 20))
         for _ in range(self._random.choice([1, 1, 2])):
-            self._write(process, *self._draw_map_write())
+            self.write(process, *self._draw_map_write())
         if self._random.random() < 0.3:
-            self._write(process, REGISTER, self._unique("value"))
+            self.write(process, REGISTER, self._unique("value"))
 
     def overwrite(self, process: Process) -> None:
         """Overwrite a few keys so often that they are pulled in compacted form, and delete one."""
         for _ in range(50 if self._setup.is_small else 700):
             key = f"burst {self._random.randrange(HOT_KEYS)}"
-            self._write(process, key, self._unique("value"))
-        self._write(process, key, None)
+            self.write(process, key, self._unique("value"))
+        self.write(process, key, None)
+
+    def flood(self, process: Process) -> None:
+        """Make so many updates without garbage that the log is evicted."""
+        self._timeline.log(f"flood at {process}")
+        self._ledger.write(process, _flood, self._setup.uses_counters)
+
+    def write_short_lived(self, process: Process, ttl: float) -> None:
+        self.write(process, self._unique("expiring"), self._unique("value"), ttl)
 
     def write_before_exit(self, process: Process) -> None:
         """Make some last writes. The largest burst does not fit in a push."""
         for _ in range(self._random.choice([0, 1, 1, 1, 10])):
-            self._write(process, f"last {self._random.randrange(20)}", self._unique("value", 3000))
+            self.write(process, f"last {self._random.randrange(20)}", self._unique("value", 3000))
 
-    def _write(self, process: Process, key: str, value, ttl: float | None = None) -> None:
+    def write(self, process: Process, key: str, value, ttl: float | None = None) -> None:
         write = self._ledger.write(process, _put, key, value, ttl, ttl=ttl)
         if value is None and self._timeline.is_stranded(process, write.began):
             seen = context_of(process)
@@ -90,6 +99,17 @@ def _put(node, key: str, value, ttl: float | None):
     else:
         node.map("plain").put(key, value, ttl=ttl)
     return value
+
+
+def _flood(node, uses_counters: bool) -> str:
+    table = node.map("flood")
+    for number in range(2 * HORIZON_EVENTS):
+        table[str(number % HOT_KEYS)] = number
+        if uses_counters:
+            node.counter("flood total").increment()
+        else:
+            node.register("flood register").set(number)
+    return "flood"
 
 
 def _get_many(node, keys: list[str]) -> list:

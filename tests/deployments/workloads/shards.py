@@ -13,9 +13,12 @@ from coterie.node import CopiesUnreachable
 from tests.deployments.fleet import Process
 from tests.deployments.ledger import Write, allowed_values
 from tests.deployments.promises import COPIES
+from tests.deployments.thresholds import HORIZON_EVENTS
 from tests.deployments.workloads.base import Workload
 
 NAME = "sharded"
+
+FLOODED_KEYS = 30
 
 
 class Shards(Workload):
@@ -30,22 +33,33 @@ class Shards(Workload):
     async def fill(self, process: Process) -> None:
         async with trio.open_nursery() as nursery:
             for key, value in self._initial_entries().items():
-                nursery.start_soon(self._write, process, key, value)
+                nursery.start_soon(self.write, process, key, value)
 
     async def request(self, process: Process) -> None:
         if not self._timeline.may_use_shards(process):
             return
         if self._random.random() < 0.8 or self._timeline.has_split_since(current_time()):
-            await self._write(process, *self._draw_map_write())
+            await self.write(process, *self._draw_map_write())
             return
         # An increment has a known result only if the previous write is certain.
         writes = self._writes[key := f"count {self._random.randrange(2)}"]
         if writes and writes[-1].copies == COPIES:
-            await self._write(process, key, writes[-1].value + 1, is_increment=True)
+            await self.write(process, key, writes[-1].value + 1, is_increment=True)
         else:
-            await self._write(process, key, 1000 * (len(writes) + 1))
+            await self.write(process, key, 1000 * (len(writes) + 1))
 
-    async def _write(
+    async def flood(self, process: Process) -> None:
+        """Overwrite a few entries more often than `horizon_events`."""
+
+        async def overwrite(key: str) -> None:
+            for _ in range(HORIZON_EVENTS // FLOODED_KEYS + 1):
+                await self.write(process, key, self._unique("value"))
+
+        async with trio.open_nursery() as nursery:
+            for number in range(FLOODED_KEYS):
+                nursery.start_soon(overwrite, f"flood {number}")
+
+    async def write(
         self, process: Process, key: str, value, ttl: float | None = None, *, is_increment=False
     ) -> None:
         if key in self._busy_keys:

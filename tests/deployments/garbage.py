@@ -1,0 +1,45 @@
+"""Inspects the memory of simulated members for expired data, which no read would show."""
+
+from __future__ import annotations
+
+from trio import current_time
+
+from coterie.crdt.core.expiry import EXPIRY_UNIT_NS
+from coterie.crdt.core.fragment import PAYLOAD, Entry
+from coterie.crdt.core.values import expiry_of
+from coterie.gossip.sharding import expiry
+from coterie.gossip.timing import SECOND
+from tests.deployments.simulated_fleet import SimulatedProcess as Process
+
+
+def find_entries(process: Process, before: float) -> list[bytes]:
+    """Return the replicated keys with a write that expired before the time `before`."""
+    bound, entries = _to_wall(process, before), process.runtime.peer.store.entries
+    return [key for key, entry in entries.items() if _has_expired(entry, bound)]
+
+
+def find_sharded_entries(process: Process, before: float) -> list[bytes]:
+    """Return the sharded keys with a write that expired before the time `before`."""
+    bound, replicas = _to_wall(process, before), process.runtime.peer.rebalancer.replicas
+    return [
+        key
+        for shard in (each.shard for each in replicas.by_shard.values())
+        for key in shard.all_keys()
+        if _has_expired(shard.writes(key), bound)
+        # A shard keeps every recent write, in case a delayed copy of the request arrives.
+        and shard.latest(key)[0] + expiry.TOMBSTONE_RETENTION_NS < bound
+    ]
+
+
+def find_names(process: Process, names: list[str]) -> list[bytes]:
+    """Return the keys of the data, the deadlines and the cutoffs of `names`."""
+    store, texts = process.runtime.peer.store, [name.encode() for name in names]
+    return [key for key in (*store.entries, *store.removals) if any(t in key for t in texts)]
+
+
+def _to_wall(process: Process, time: float) -> float:
+    return process.runtime.peer.store.clock.wall() - (current_time() - time) * SECOND
+
+
+def _has_expired(entry: Entry, bound: float) -> bool:
+    return any(0 < expiry_of(write[PAYLOAD]) * EXPIRY_UNIT_NS < bound for write in entry)
