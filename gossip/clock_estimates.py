@@ -38,20 +38,48 @@ class Confirmation(NamedTuple):
 
 
 class SavedClock(NamedTuple):
-    """What a process knew about the time. The names of the fields are part of the stored format."""
+    """What a process knew about the time. The names of the fields are part of the stored format.
+
+    The times are those at `uptime`, and 0 means that a time is unknown.
+    """
 
     uptime: int
-    time: int
-    """The cluster time at `uptime`."""
+    wall: int
     suspended_for: int
     """How much of its uptime the host had been suspended when the process started."""
-    agreed_for: int
-    """How long cluster time had had no step."""
-    is_unbroken: int
-    """Whether cluster time had had no step since the first write on the disk."""
+    trusted_time: int
+    candidate_time: int
+    candidate_age: int
+    """These three fields are the state of a `TrustedTime`."""
     confirmed_time: int
-    """A time that a majority of the clocks had reached, or 0."""
     confirmed_by: int
+
+
+@dataclass(slots=True)
+class TrustedTime:
+    """The lowest offset that cluster time has had during a period.
+
+    A rule such as "no step for ten minutes" would never hold if two clocks differ by three seconds,
+    and cluster time changes from one to the other with every restart. The minimum lags by those
+    three seconds instead.
+    """
+
+    offset: int | None
+    """None until a whole period has passed since a reboot."""
+    candidate: int
+    """The lowest offset since `candidate_since`. It replaces `offset` after a period."""
+    candidate_since: int
+
+    def observe(self, offset: int, uptime: int, period: int) -> None:
+        """Record that cluster time has this `offset`."""
+        self.candidate = min(self.candidate, offset)
+        if uptime - self.candidate_since >= period:
+            self.offset, self.candidate, self.candidate_since = self.candidate, offset, uptime
+        elif self.offset is not None:
+            self.offset = min(self.offset, offset)
+            if is_close(self.candidate, self.offset) and not is_close(self.candidate, offset):
+                # The time has stepped forward, and the period counts from this step.
+                self.candidate, self.candidate_since = offset, uptime
 
 
 @dataclass(slots=True)

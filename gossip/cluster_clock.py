@@ -27,8 +27,8 @@ passed because the host was suspended, the expiry time must stay.
 
 The evidence for a time outlives the process that has gathered it. Suppose that every worker is
 recycled after three minutes. No worker would ever trust its clock, and after the loss of half of
-the hosts, no worker would ever read a majority. A process therefore inherits both from the readings
-of other members, and from the previous process on its disk (`resume`).
+the hosts, no worker would ever read a majority. A process therefore inherits both from the previous
+process on its disk (`resume`), and the confirmed time also from the readings of other members.
 
 An offset is a time minus the local uptime. The class keeps three offsets:
 
@@ -51,6 +51,7 @@ from .clock_estimates import (
     Confirmation,
     LocalClock,
     SavedClock,
+    TrustedTime,
     is_close,
     without_outliers,
 )
@@ -88,10 +89,8 @@ class Reading(NamedTuple):
     """The sender's wall-clock time."""
     stable_for: int = 0
     """How long the sender's clock has been stable."""
-    agreed_for: int = 0
-    """How long that time has been cluster time, in the sender or in the processes before it. It is
-    0 if the sender follows another clock, or may still correct its writes after a step.
-    """
+    lowest_time: int = 0
+    """The sender's cluster time, minus the forward steps that it may yet correct writes for."""
     confirmed_time: int = 0
     """A time that a majority of the clocks have reached, or 0 if the sender knows of none."""
     confirmed_by: int = 0
@@ -153,13 +152,14 @@ class ClusterClock:
         """The number of clocks that have reached `_majority_offset`."""
         self._inherited: Confirmation | None = None
         """What other processes have confirmed. It applies while too few clocks have been read."""
-        self._agreed_since = self._started_at
-        """Since when cluster time has had no step, here or in the processes that agree with it."""
-        self._is_unbroken = False
-        """Whether cluster time has had no step since the member's first stored write."""
+        self._trusted = TrustedTime(None, self._local.offset, self._started_at)
         self._suspended_for: int | None = None
-        self.unverified: set[str] | None = None
-        """The members that may yet correct a write that they made before `verify` was called."""
+        self.downtime: int | None = None
+        """The time between the previous process's last save and this start, if it is known."""
+        self._unverified: set[str] | None = None
+        """The members that have yet to respond after a call of `verify`."""
+        self._verified_offset = MAX_TIMESTAMP
+        """The offset of the earliest `lowest_time` in these responses."""
         self.steps: tuple[ClockStep, ...] = ()
         """The latest steps. Old steps still matter, because a later step may undo them."""
         self.step_count = 0
@@ -194,15 +194,24 @@ class ClusterClock:
     def _on_local_step(self, offset: int, uptime: int, *, slept: bool) -> None:
         """Follow the local clock at its new `offset`, and sample the other clocks again."""
         self._update_majority_offset()
+        self._update_trusted()
         previous, looks_like_suspend = self._offset, self._looks_like_suspend(offset)
         self._local.on_step(offset, uptime, may_have_missed_suspend=looks_like_suspend)
         self._sample = ClockSample()
         self._followed_offset = None
-        self._last_read_at = uptime
         if slept:
-            # The uptime itself may have jumped, which invalidates every offset.
-            self._majority_offset = self._inherited = None
+            self._discount(uptime - self._last_read_at)
+            self._trusted.candidate, self._trusted.candidate_since = offset, uptime
+        self._last_read_at = uptime
         self._record_step(previous, slept=slept, may_have_slept=slept or looks_like_suspend)
+
+    def _discount(self, gap: int) -> None:
+        """Keep the known times where they were, because the uptime may have jumped by `gap`."""
+        if self._majority_offset is not None:
+            self._majority_offset -= gap
+        if self._trusted.offset is not None:
+            self._trusted.offset -= gap
+        self._inherited = None
 
     def _looks_like_suspend(self, new_offset: int) -> bool:
         """Return whether the local clock has stepped forward from a time that needed no correction.
@@ -226,7 +235,7 @@ class ClusterClock:
         """Record a step if the host was suspended or the offset has changed significantly."""
         if slept or not is_close(self._offset, previous_offset):
             self.step_count += 1
-            self._agreed_since, self._is_unbroken = self._last_read_at, False
+            self._update_trusted()
             at, counter = self._last_read_at, self._next_counter()
             step = ClockStep(at, counter, previous_offset, slept, may_have_slept, self.step_count)
             self.steps = (*self.steps[-MAX_CLOCK_STEPS:], step)
@@ -236,8 +245,20 @@ class ClusterClock:
     @property
     def is_trusted(self) -> bool:
         """Whether cluster time can be used to judge writes from before a start or a sleep."""
-        has_agreed = self._last_read_at - self._agreed_since >= TRUSTED_AFTER_NS
-        return self._is_unbroken or has_agreed or self._has_trusted_clock()
+        self._update_trusted()
+        lowest = self._trusted.offset
+        return (lowest is not None and is_close(lowest, self._offset)) or self._has_trusted_clock()
+
+    def trusted_time(self) -> int:
+        """Return cluster time minus the steps and sleeps of the last ten minutes, or else 0.
+
+        Unlike `conservative_time`, this covers the previous processes too.
+        """
+        self._update_trusted()
+        return 0 if self._trusted.offset is None else self._last_read_at + self._trusted.offset
+
+    def _update_trusted(self) -> None:
+        self._trusted.observe(self._offset, self._last_read_at, TRUSTED_AFTER_NS)
 
     def _has_trusted_clock(self) -> bool:
         return self._is_trusted_by((self._own_clock, *self._sample.clocks.values()))
@@ -267,12 +288,15 @@ class ClusterClock:
 
         Steps are not subtracted if another member's trusted clock agrees with the current time.
         """
-        now, offset = self(), self._offset
+        now = self()
         if not self.steps or self._is_trusted_by(self._sample.clocks.values()):
             return now
-        recent = [step for step in self.steps if self._last_read_at - step.at < TRUSTED_AFTER_NS]
-        lowest = min((step.previous_offset for step in recent), default=offset)
-        return now - max(0, offset - lowest)
+        return now - self._forward_steps(TRUSTED_AFTER_NS)
+
+    def _forward_steps(self, period: int) -> int:
+        """Return how far cluster time is ahead of its lowest offset during the last `period`."""
+        recent = [step for step in self.steps if self._last_read_at - step.at < period]
+        return max([0, *(self._offset - step.previous_offset for step in recent)])
 
     def confirmed_time(self) -> int:
         """Return a lower bound on the true time, provided that most members' clocks are correct.
@@ -340,20 +364,18 @@ class ClusterClock:
         if confirmed_time and (self._inherited is None or offset > self._inherited.offset):
             self._inherited = Confirmation(offset, clocks)
 
-    def _agreed_for(self) -> int:
-        return min(self._last_read_at - self._agreed_since, TRUSTED_AFTER_NS)
-
     def save(self) -> SavedClock:
         """Return the state that the next process on this disk passes to `resume`."""
-        confirmed_time, clocks = self._confirmation()
+        confirmation, trusted_time = self._confirmation(), self.trusted_time()
+        now, trusted = self._last_read_at, self._trusted
         return SavedClock(
-            self._last_read_at,
-            _clamp(self._last_read_at + self._offset),
+            now,
+            _clamp(now + self._local.offset),
             self._suspended_for or 0,
-            self._agreed_for(),
-            self._is_unbroken,
-            confirmed_time,
-            clocks,
+            _clamp(trusted_time),
+            _clamp(now + trusted.candidate),
+            now - trusted.candidate_since,
+            *confirmation,
         )
 
     def resume(self, saved: SavedClock | None, suspended_for: int | None, *, is_new: bool) -> None:
@@ -367,21 +389,28 @@ class ClusterClock:
             suspended_for: How much of the uptime the host has been suspended, if that is known.
             is_new: Whether the member starts without stored writes.
         """
-        self._suspended_for, self._is_unbroken = suspended_for, is_new
+        self._suspended_for = suspended_for
+        if is_new:
+            self._trusted.offset = self._offset
         if saved is None:
             return
         gap = self._started_at - saved.uptime
         if (
             gap >= 0
-            and is_close(saved.time - saved.uptime, self._offset)
+            and is_close(saved.wall - saved.uptime, self._offset)
             and suspended_for is not None
             and is_close(saved.suspended_for, suspended_for)
         ):
-            self._agreed_since = saved.uptime - saved.agreed_for
-            self._is_unbroken |= bool(saved.is_unbroken)
-        else:
-            gap = 0
-        self._inherit(saved.confirmed_time and saved.confirmed_time + gap, saved.confirmed_by)
+            self.downtime = gap
+            trusted = saved.trusted_time - saved.uptime if saved.trusted_time else None
+            # After a reboot, the downtime counts, or a script would never trust its clock. It must
+            # not count if the time has stepped. A member that has followed the others returns to
+            # its own clock when it is the last to leave, and would trust that clock at its start.
+            age = saved.candidate_age + (gap if trusted is None else 0)
+            candidate = saved.candidate_time - saved.uptime
+            self._trusted = TrustedTime(trusted, candidate, self._started_at - age)
+        if saved.confirmed_time:
+            self._inherit(saved.confirmed_time + (self.downtime or 0), saved.confirmed_by)
 
     # Correcting expiry times after steps.
 
@@ -427,14 +456,26 @@ class ClusterClock:
         return self._request()
 
     def verify(self, names: Iterable[str]) -> Reading:
-        """Make `names` the `unverified` members, and return the request to send to each."""
-        self.unverified = {*names}
+        """Return a request for the members `names`, whose responses decide `verified_time`."""
+        self._unverified, self._verified_offset = {*names}, MAX_TIMESTAMP
         return self._request()
 
     @property
     def is_verified(self) -> bool:
-        """Whether no running member can still correct a write that preceded `verify`."""
-        return self.unverified is not None and not self.unverified
+        """Whether all members have responded since the call of `verify`, or have stopped."""
+        return self._unverified is not None and not self._unverified
+
+    def verified_time(self) -> int:
+        """Return the time up to which writes from before `verify` have expired for their writers.
+
+        A writer whose clock is an hour behind moves its expiry times by that hour. It does not
+        matter if it does so after an entry has expired by that clock too.
+        """
+        time = min(self._last_read_at + self._verified_offset, self._lowest_time())
+        return time if self.is_verified else 0
+
+    def _lowest_time(self) -> int:
+        return _clamp(self._last_read_at + self._offset - self._forward_steps(CORRECTION_PERIOD_NS))
 
     def _request(self) -> Reading:
         self.refresh()
@@ -451,11 +492,10 @@ class ClusterClock:
     def _reading(self, *, request_id: int = 0, response_to: int = 0) -> Reading:
         confirmation = self._confirmation()
         now, clock = self._last_read_at, self._own_clock
-        may_correct = bool(self.steps) and now - self.steps[-1].at < CORRECTION_PERIOD_NS
-        is_settled = self._followed_offset is None and not may_correct
-        agreed_for = max(1, self._agreed_for()) if is_settled else 0
         wall, stable_for = now + clock.offset, now - clock.stable_since
-        return Reading(request_id, response_to, wall, stable_for, agreed_for, *confirmation)
+        return Reading(
+            request_id, response_to, wall, stable_for, self._lowest_time(), *confirmation
+        )
 
     def on_reading(self, name: str, reading: Reading, *, is_voter: bool = True) -> None:
         """Process a clock request or response from the running member `name`."""
@@ -476,9 +516,9 @@ class ClusterClock:
                 self._select_clock()
                 self._inherit(reading.confirmed_time, reading.confirmed_by)
                 self._update_majority_offset()
-            if reading.agreed_for and is_close(offset, self._offset):
-                self._agreed_since = min(self._agreed_since, now - reading.agreed_for)
-                self._discard_unverified(name)
+            if self._unverified and name in self._unverified and reading.lowest_time:
+                self._unverified.remove(name)
+                self._verified_offset = min(self._verified_offset, reading.lowest_time - now)
             if known is not None and stable_since < known.stable_since - MIN_CLOCK_STEP_NS:
                 # More time has passed for the member than here, so this host was paused with both
                 # of its clocks. Earlier writes have the right expiry time and need no correction.
@@ -487,13 +527,10 @@ class ClusterClock:
                     step._replace(previous_offset=self._offset) for step in self.steps
                 )
 
-    def _discard_unverified(self, name: str) -> None:
-        if self.unverified:
-            self.unverified.discard(name)
-
     def forget(self, name: str, *, is_expected: bool = True) -> None:
         """Discard the clock of the member `name`, which is no longer running."""
-        self._discard_unverified(name)
+        if self._unverified:
+            self._unverified.discard(name)
         # If the member has left, its clock would count toward a majority of the other members.
         if is_expected:
             self._update_majority_offset()
@@ -514,6 +551,7 @@ class ClusterClock:
         voters = max(len(others) + 1, self._count_expected() or 0)
         self._local.on_vote(others, differing, voters, self._last_read_at)
         if self._followed_offset is not None or differing:
+            self._update_trusted()
             previous_offset, median = self._offset, self._median_clock(voters)
             is_own = is_close(median.offset, self._local.offset)
             self._followed_offset = None if is_own else median.offset

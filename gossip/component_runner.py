@@ -78,7 +78,7 @@ class ComponentRunner:
         may_be_seed = has_fixed_port and components.persistence.is_first_run
         components.readiness_check.start(now, is_resolving=alone is False, may_be_seed=may_be_seed)
         components.work.add("quorum")
-        components.missing_members.start(now)
+        components.missing_members.start(now, components.clock.downtime)
         components.services.start(now, components.persistence.failures())
         components.key_rotation.start(now)
         components.keys.start(now, was_saved=components.persistence.keyring() is not None)

@@ -15,6 +15,7 @@ dot needs a *range sync*, which compares all keys by their hashes.
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 
 from coterie.crdt.core.context import CausalContext
 
@@ -30,6 +31,7 @@ class EvictedLog:
         """The evicted dots that are not stable yet. The store adds each dot when it evicts the dot,
         and also counts the dot as truncated.
         """
+        self._prune_above = 0
         self.slice_count = 0
         """The number of evictions so far."""
         self.garbage: dict[str, OrderedDict[bytes, int]] = {}
@@ -40,6 +42,21 @@ class EvictedLog:
         counters = self.garbage.setdefault(replica, OrderedDict())
         counters[key] = counter
         counters.move_to_end(key)
+
+    def prune(self, is_needed: Callable[[bytes, str, int], bool]) -> None:
+        """Drop the records that are no longer needed, whenever their number has doubled.
+
+        A key that is deleted and written again would otherwise keep a record for each writer.
+        """
+        if sum(map(len, self.garbage.values())) > self._prune_above:
+            kept = {
+                replica: OrderedDict(
+                    item for item in keys.items() if is_needed(item[0], replica, item[1])
+                )
+                for replica, keys in self.garbage.items()
+            }
+            self.garbage = {replica: keys for replica, keys in kept.items() if keys}
+            self._prune_above = 2 * sum(map(len, self.garbage.values()))
 
     def take_stable(self, stable: CausalContext, max_keys: int) -> list[LogEntry]:
         """Remove and return up to `max_keys` updates with garbage that are in `stable`."""

@@ -175,12 +175,21 @@ class GarbageCollector:
         for _, counter, key in self._remove_from_log(replica, low, high):
             # A replica that lacks an evicted dot is sent full contexts, as after a truncation.
             self._forget_replaced(replica, counter, key)
-            entry = kernel.entries.get(key)
-            # If a write has a TTL, `drop_expired` collects the key.
-            is_tombstone = entry and non_expiring(entry) is entry and not kernel.is_visible(key)
-            if is_tombstone or key in self._removals or key in kernel.extra_contexts:
+            if self._has_left_garbage(key, replica, counter):
                 log.evicted.add_garbage(key, replica, counter)
+        log.evicted.prune(self._has_left_garbage)
         return True
+
+    def _has_left_garbage(self, key: bytes, replica: str, counter: int) -> bool:
+        """Return whether `key` must be collected once the given update is stable."""
+        kernel = self._kernel
+        if key in kernel.extra_contexts:
+            return True
+        entry, writes = kernel.entries.get(key), self._removals.get(key, ())
+        # If a write has a TTL, `drop_expired` collects the key.
+        if entry and (writes or (non_expiring(entry) is entry and not kernel.is_visible(key))):
+            writes += entry
+        return (replica, counter) in map(dot_of, writes)
 
     # Dropping the garbage of single keys.
 

@@ -523,8 +523,6 @@ class Store(TrackingKernel):
         These are the tombstones, the removals, and the hidden keys of expired names. An entry whose
         TTL has ended does not count, because it is dropped without stability.
         """
-        if sum(map(len, self.update_log.evicted.garbage.values())) >= count:
-            return True
         expiries = self.expiries
         keys = len(self.entries) + len(self.removals) - len(expiries.hidden)
         # Counting the visible keys requires sorting them.

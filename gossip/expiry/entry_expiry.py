@@ -23,8 +23,8 @@ A hidden key moves through up to three queues, and leaves them as soon as its wr
 
 These waits last up to a minute, so a process that lives for a few seconds would free nothing. The
 writes that a process *inherits*, from its disk or while it catches up, therefore take a shortcut.
-They need no grace period once every running member has reported that it has nothing to correct, and
-their retention counts from their expiry time.
+They need no grace period once they have expired by the clock of every running member, and their
+retention counts from their expiry time.
 
 Expiry times are on the cluster's wall clock, whereas `now` is on the monotonic clock of the timers.
 `store.expiries.deadlines` has the next expiry time of each key.
@@ -87,6 +87,9 @@ class ExpiryBounds(NamedTuple):
     own: int
     foreign: int
 
+    def at_most(self, time: int) -> ExpiryBounds:
+        return ExpiryBounds(min(self.own, time), min(self.foreign, time))
+
 
 NOTHING_EXPIRED = ExpiryBounds(0, 0)
 
@@ -117,7 +120,7 @@ class EntryExpiry:
         """The keys that have outlasted their retention, as (time of the next check, key)."""
         self._untrusted_writes = store.context.copy()
         """The writes made before the last start or host sleep. The clock may have been set since,
-        so they are not dropped until the clock is trusted.
+        so they are dropped only up to the trusted time.
         """
         self._inherited_writes = CausalContext()
         """The writes that this process had when it became ready."""
@@ -181,9 +184,9 @@ class EntryExpiry:
         self._set_timer(now)
         self.on_verified(now)
 
-    def is_beyond_correction(self, write: Dot) -> bool:
-        """Return whether `write` is inherited, and its writer will not move its expiry time."""
-        return self._clock.is_verified and write in self._inherited_writes
+    def is_beyond_correction(self, expires_at: int, write: Dot) -> bool:
+        """Return whether `write` is inherited, and `expires_at` has passed for its writer too."""
+        return expires_at <= self._clock.verified_time() and write in self._inherited_writes
 
     def _on_clock_step(self, now: int) -> None:
         """Schedule an expiry pass and a correction after a clock step or a host sleep."""
@@ -224,13 +227,14 @@ class EntryExpiry:
         # Keep the index up to date, or the next read would have to process all hidden keys.
         store.key_index.advance()
         # Drop nothing until the writer of an entry has had time to correct its expiry.
-        bounds = NOTHING_EXPIRED if "correct" in self._timers else self._bounds()
+        current = self._bounds()
+        bounds = NOTHING_EXPIRED if "correct" in self._timers else current
         new_bounds = NOTHING_EXPIRED if now < self._grace_until else bounds
         for _ in range(min(max_keys, len(store.queues.newly_expired))):
             key, _ = store.queues.newly_expired.popitem()
             if not (
                 self._drop(key, new_bounds, include_unstable=False)
-                or self._drop_inherited(key, bounds)
+                or self._drop_inherited(key, current)
             ):
                 self._retained.append(
                     RetainedKey(key, now + EXPIRED_RETENTION_NS, self._grace_until)
@@ -248,8 +252,10 @@ class EntryExpiry:
 
     def _drop_inherited(self, key: bytes, bounds: ExpiryBounds) -> bool:
         """Drop the expired writes of `key` without waiting, if all its writes are inherited."""
-        if not all(map(self.is_beyond_correction, map(dot_of, self._store.entries.get(key, ())))):
+        writes = map(dot_of, self._store.entries.get(key, ()))
+        if not self._clock.is_verified or not all(w in self._inherited_writes for w in writes):
             return False
+        bounds = bounds.at_most(self._clock.verified_time())
         after_retention = ExpiryBounds(*(bound - EXPIRED_RETENTION_NS for bound in bounds))
         return self._drop(key, bounds, include_unstable=False) or self._drop(
             key, after_retention, include_unstable=True
@@ -261,9 +267,12 @@ class EntryExpiry:
 
     def has_expired(self, expires_at: int, write: Dot) -> bool:
         """Return whether the time `expires_at`, which was set by `write`, has certainly passed."""
-        bounds = self._bounds()
+        return expires_at <= self._bound_for(write, self._bounds())
+
+    def _bound_for(self, write: Dot, bounds: ExpiryBounds) -> int:
+        """Return the time that has certainly passed, as far as `write` is concerned."""
         bound = bounds.own if self._is_own(write) else bounds.foreign
-        return expires_at <= bound and write not in self._untrusted_writes
+        return min(bound, self._clock.trusted_time()) if write in self._untrusted_writes else bound
 
     def _is_own(self, write: Dot) -> bool:
         """Return whether this process made `write`, and its uptime has been reliable since."""
@@ -274,7 +283,7 @@ class EntryExpiry:
         return not self._clock.may_have_slept_since(counter)
 
     def _bounds(self) -> ExpiryBounds:
-        """Return the current bounds. They do not apply to the writes in `_untrusted_writes`."""
+        """Return the current bounds. `_bound_for` lowers them for `_untrusted_writes`."""
         if self._untrusted_writes and self._clock.is_trusted:
             self._untrusted_writes = CausalContext()
         return ExpiryBounds(self._clock.conservative_time(), self._clock.confirmed_time())
@@ -285,14 +294,8 @@ class EntryExpiry:
         if self.repairs_caches:
             CacheEntries.repair(store, key)
         writes = store.entries.get(key, ())
-        is_own = all(self._is_own((replica, counter)) for _, replica, counter, _ in writes)
-        certain = bounds.own if is_own else bounds.foreign
-        return store.drop_expired(
-            key,
-            include_unstable=include_unstable,
-            confirmed_ns=certain,
-            exempt=self._untrusted_writes,
-        )
+        certain = min([self._bound_for(dot_of(write), bounds) for write in writes], default=0)
+        return store.drop_expired(key, include_unstable=include_unstable, confirmed_ns=certain)
 
     # Correcting local writes made under a wrong clock.
 

@@ -44,7 +44,7 @@ from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 
 from .check_timer import TAKEOVER_DELAY_NS
-from .deadlines import Deadlines, data_prefix
+from .deadlines import Deadlines, data_prefix, due_at
 from .entry_expiry import MAX_EXPIRED_KEYS_PER_SLICE, OVERDUE_GRACE_NS, OVERDUE_THRESHOLD_NS
 from .expired_names import ExpiredNames
 from .expiry_state import ExpiredName
@@ -76,7 +76,8 @@ class RemovalScheduler:
 
     Args:
         is_behind: Returns whether this member is catching up, and may thus lack an extension.
-        is_beyond_correction: Returns whether a deadline needs no grace period, given its dot.
+        is_beyond_correction: Returns whether a deadline needs no grace period, given its time and
+            its dot.
         reschedule: Asks the owner to call `schedule` or `cancel` for a name again. The owner does
             so later, not within this call.
     """
@@ -89,7 +90,7 @@ class RemovalScheduler:
         steps: RemovalSteps,
         *,
         is_behind: Callable[[int], bool],
-        is_beyond_correction: Callable[[Dot], bool],
+        is_beyond_correction: Callable[[int, Dot], bool],
         reschedule: Callable[[str], None],
     ) -> None:
         self._shared = shared
@@ -189,7 +190,8 @@ class RemovalScheduler:
         cutoff_time, ends_at = self._grace_periods.get(name, (None, now))
         # A deadline without a cutoff leaves nothing to confirm.
         if state.latest is not None:
-            if self._is_beyond_correction(dot_of(state.latest.deadline)):
+            deadline = state.latest.deadline
+            if self._is_beyond_correction(due_at(deadline), dot_of(deadline)):
                 ends_at = min(ends_at, now)
             elif cutoff_time != state.expired_at and self._age(name) > OVERDUE_THRESHOLD_NS:
                 # The deadline passed long ago, so its writer may have a slow clock, and needs time

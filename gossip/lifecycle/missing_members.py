@@ -98,20 +98,22 @@ class MissingMembers:
         """The restored claims that have expired, but are still on the disk."""
         rpc.handlers[RpcKind.MISSING_MEMBERS] = self._on_request
 
-    def start(self, now: int) -> None:
+    def start(self, now: int, downtime: int | None) -> None:
         """Schedule the expiry of the claims that the previous run persisted."""
-        ages = self._persistence.open_timed_record(MISSING_AGES_KEY, self._ages)
+        ages = self._persistence.open_ages(MISSING_AGES_KEY, self._ages, downtime)
         for claim in self._membership.restored_claims.values():
             self._expire_after(claim, now - ages.get(_age_key(claim), 0), is_learned=False)
 
     def _expire_after(self, claim: Claim, since: int, *, is_learned: bool) -> None:
         """Forget the restored `claim` once its member has been missing for `Timing.reap_after`."""
-        self._membership.missing_since[claim.name] = since
+        # An observer is forgotten sooner, so a list does not tell how long it has been missing.
+        if not claim.is_observer:
+            self._membership.missing_since[claim.name] = since
         expire = partial(self._expire, claim.name, is_learned=is_learned)
         self._timers.set(claim.name, since + self._shared.timing.reap_after, expire)
 
     def _expire(self, name: str, _: int, *, is_learned: bool) -> None:
-        del self._membership.missing_since[name]
+        self._membership.missing_since.pop(name, None)
         claim = self._membership.restored_claims.pop(name, None)
         if claim is None:
             return
@@ -127,7 +129,9 @@ class MissingMembers:
         membership, reap_after = self._membership, self._shared.timing.reap_after
         ages = dict.fromkeys(map(_age_key, self._expired), reap_after)
         for claim in (*membership.failed(), *membership.absent()):
-            ages[_age_key(claim)] = reap_after - self._remaining(claim, now)
+            # A claim without a timer must not count as expired.
+            if remaining := self._remaining(claim, now):
+                ages[_age_key(claim)] = reap_after - remaining
         return ages
 
     def _remaining(self, claim: Claim, now: int) -> int:

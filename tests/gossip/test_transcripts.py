@@ -185,7 +185,7 @@ def test_suspicion_and_failure() -> None:
 
 
 def test_refutation() -> None:
-    """After a short partition, c receives the suspicion and refutes it."""
+    """After a short partition, c refutes the suspicion, and the others measure their links to c."""
     net = Transcript("a", "b", "c", seed=3)
     net.cut(["c"], ["a", "b"])
     net.until(lambda: len(net.member_events("MemberSuspected", "c")) == 2, 5)
@@ -198,6 +198,10 @@ def test_refutation() -> None:
         "a -> b  Claims (c suspect 0 by a, c suspect 0 by b)",
         "c -> b  Claims (c alive 1)",
         "c -> a  Claims (c alive 1) + Claims (c alive 1)",
+        "b -> c  Probe #1 of c + Claims (c alive 1)",
+        "a -> c  Probe #2 of c + Claims (c alive 1)",
+        "c -> b  Ack #1 + Claims (c alive 1)",
+        "c -> a  Ack #2 + Claims (c alive 1)",
     )
     net.run(0.03)
     assert len(net.member_events("MemberRecovered", "c")) == 2

@@ -188,3 +188,66 @@ def test_restarted_member_lets_a_writer_with_a_slow_clock_correct_its_deadline()
     net.run(20)
     for peer in net.peers.values():
         assert (peer.map("m").value, peer.set("cart").value) == ({"entry": 1}, {1})
+
+
+@pytest.mark.parametrize("life", [4, 90])
+def test_recycled_workers_free_entries_although_their_clocks_differ(life):
+    net = VirtualNetwork()
+    net.clock_offsets["n1"] = 3 * SECOND
+    start_new = [net.peer(name, join=[address_of("n0")], recovered={}) for name in ("n0", "n1")]
+    net.until(lambda: all(peer.readiness.ready for peer in start_new), 30)
+    net.run(15)
+    write(net, "n0", life + 5)
+    recycle(net, ["n0", "n1"], life=life, rounds=max(3, 32 // life))
+    assert stored(net, "entry") == stored(net, "cart") == 0
+
+
+def test_downtime_does_not_make_the_outvoted_clock_of_the_last_member_trusted():
+    net, _ = cluster(3)
+    net.clock_offsets["n2"] = 2 * HOUR
+    net.run(30)
+    write(net, "n0", 3600)
+    stop(net, "n0", "n1", "n2")
+    net.run(900)
+    start(net, "n2")
+    net.run(90)
+    start(net, "n0", "n1")
+    net.run(30)
+    for peer in net.peers.values():
+        assert (peer.map("m").value, peer.set("cart").value) == ({"entry": 1}, {1})
+
+
+def test_survivor_frees_entries_after_a_long_pause():
+    net, _ = cluster(2)
+    stop(net, "n1", kill=True)
+    write(net, "n0", 30)
+    clock = net.peers["n0"].components.clock
+    # The clock has not been read for 35 s, as after a pause.
+    clock._last_read_at -= 35 * SECOND
+    clock.refresh()
+    assert clock.steps[-1].slept
+    net.run(160)
+    assert stored(net, "entry") == 0
+
+
+@pytest.mark.parametrize("seconds", [20, 20.3, 20.6, 41])
+def test_restart_does_not_make_a_member_forget_the_missing_members(seconds):
+    net, _ = cluster(3)
+    net.cut(["n0"], ["n1", "n2"])
+    net.run(seconds)
+    net.peers["n0"].map("m")["unsent"] = 1
+    stop(net, "n0")
+    start(net, "n0")
+    net.run(30)
+    assert net.peers["n0"].components.quorum.view.expected == 3
+
+
+def test_wait_starts_over_after_a_long_downtime():
+    net, _ = cluster(3, timing=replace(Timing.lan(), reap_after=100 * SECOND))
+    net.cut(["n0"], ["n1", "n2"])
+    net.run(90)
+    stop(net, "n0", kill=True)
+    net.run(120)
+    start(net, "n0")
+    net.run(90)
+    assert net.peers["n0"].components.quorum.view.expected == 3

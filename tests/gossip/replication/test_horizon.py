@@ -51,7 +51,17 @@ def toggle(net, a, b, number):
     a.set("online").remove("ann")
 
 
-@pytest.mark.parametrize("update", [increment, overwrite, overwrite_with_ttl, toggle])
+def revive(net, a, b, number):
+    """Delete a key for long enough that the delete is evicted, and then write the key again."""
+    if number % 20 == 0:
+        a.map("m").pop(str(number // 20), None)
+    if number % 20 == 10:
+        a.map("m")[str(number // 20 - 4)] = 1
+    for _ in range(3):
+        a.counter("views").increment()
+
+
+@pytest.mark.parametrize("update", [increment, overwrite, overwrite_with_ttl, toggle, revive])
 def test_updates_without_garbage_keep_a_delete_in_bounded_memory(update):
     net, a, b = partitioned_cluster()
     for number in range(10 * LIMIT):
@@ -64,7 +74,7 @@ def test_updates_without_garbage_keep_a_delete_in_bounded_memory(update):
     assert len(a.store.entries) < 3 * LIMIT
     assert log_length(a) <= limit
     assert len(a.store.short_contexts.replaced) <= limit
-    assert sum(map(len, a.store.update_log.evicted.garbage.values())) <= 2
+    assert sum(map(len, a.store.update_log.evicted.garbage.values())) <= 12
     net.heal()
     net.until(lambda: net.has_converged() and net.has_same_data(), 60)
     assert [peer.map("sessions").value for peer in net.peers.values()] == [{}] * 3
