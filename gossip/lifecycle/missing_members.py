@@ -195,7 +195,8 @@ class MissingMembers:
         sources = self._sources[list_hash]
         while sources:
             source = self._membership.get(sources[0])
-            if source is not None and source.state.running:
+            # After a name conflict, this member may have the name that the source had.
+            if source and source.state.running and source.name != self._membership.me.name:
                 on_response = partial(self._on_response, list_hash)
                 deadline, max_deadline = now + FETCH_TIMEOUT_NS, now + MAX_FETCH_NS
                 self._rpc.call(
