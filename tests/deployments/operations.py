@@ -69,7 +69,8 @@ class Operator:
         setup, hosts = self._setup, len(self._fleet.hosts())
         names = ["rolling_restart", "surge_rollout", "blue_green", "recycle_workers"] * 2
         names += ["kill_one_by_one", "restore_lost_cluster", "overwrite_bursts", "overwrite_bursts"]
-        names += ["leave_during_outage"] * 2
+        # With small shards, a leaver's waits for shards and for data hide each other's bugs.
+        names += ["leave_during_outage"] * (2 if setup.uses_shards and not setup.is_large else 5)
         names += (
             ["blue_green"]
             * 10
@@ -277,7 +278,7 @@ class Operator:
             await trio.sleep(self._random.choice([0, 0.5, 0.5]))
             async with trio.open_nursery() as nursery:
                 await nursery.start(self._stop, host)
-                await trio.sleep(self._random.choice([2, 6, 15]))
+                await trio.sleep(self._random.choice([2, 6, 15, 15]))
                 heal()
         await self._start(self._replacement(host))
 
@@ -307,7 +308,7 @@ class Operator:
             await trio.sleep(self._random.choice([0.1, 6]))
             await write_all(writer, None)
             clients.maps.flood(writer)
-            if self._setup.uses_shards and self._random.random() < 0.5:
+            if self._setup.uses_shards:
                 await clients.shards.flood(writer)
             await trio.sleep(12)
             heal()

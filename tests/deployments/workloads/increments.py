@@ -61,7 +61,7 @@ class Increments(Workload):
         increments.append(increment := Increment(process, began))
         self._next_increment.set()
         self._next_increment = trio.Event()
-        if self._random.random() < 0.3:
+        if self._random.random() < 0.7:
             # The loss of a response makes the caller retry an increment that has been applied.
             self._lose_datagrams(process, self._random.choice([0.0003, 0.001]))
         try:

@@ -33,6 +33,9 @@ class Maps(Workload):
 
     async def request(self, process: Process) -> None:
         self._check(process, self._sample(self._writes, 20))
+        if self._random.random() < 0.15:
+            # Other members then have writes that one member lacks until its next pull.
+            self._lose_datagrams(process)
         for _ in range(self._random.choice([1, 1, 2])):
             self.write(process, *self._draw_map_write())
         if self._random.random() < 0.3:
