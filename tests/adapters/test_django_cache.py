@@ -90,6 +90,18 @@ def test_bulk_methods_use_the_methods_of_a_subclass(here, prefix):
     assert here.get_many(["a", "ann:a", "ann:b"], version=3) == {"ann:a": None}
 
 
+def test_subclass_that_also_overrides_a_bulk_method_changes_each_key_once(here):
+    class TenantCache(type(here)):
+        def get(self, key):
+            return self.get_many([key]).get(f"ann:{key}")
+
+        def get_many(self, keys):
+            return super().get_many([f"ann:{key}" for key in keys])
+
+    here.set("ann:a", 1)
+    assert TenantCache("", {}).get("a") == 1
+
+
 def test_bulk_methods_skip_the_methods_that_a_subclass_has_only_inherited(here, monkeypatch):
     cache = type("Subclass", (type(here),), {})("", {})
     for method in ("get", "put", "delete"):
