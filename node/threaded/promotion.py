@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 import trio
 
@@ -89,8 +90,11 @@ class Promotion:
             await self._done.wait()
 
     def _become_full_member(self) -> None:
-        self._runtime.apply(self._runtime.started_peer().observer_state.become_full_member)
-        self._runtime.mark_changed()
+        """Drop the observer's flag. The worker owns no keys until it asks for work."""
+        state = self._runtime.started_peer().observer_state
+        if state.is_active:
+            self._runtime.apply(partial(state.become_full_member, owns_keys=False))
+            self._runtime.mark_changed()
 
     async def _take_name(self) -> None:
         runtime, name = self._runtime, self._config.name

@@ -56,6 +56,28 @@ if __name__ == "__main__":
     print(json.dumps(is_observer))
 """
 
+RESTARTS_NODE = """
+node = BlockingNode(Config(**settings), after_fork="rejoin").start()
+keys = list(range(100))
+
+def is_full_member():
+    return not me(node).observer
+
+def count_keys():
+    return len(node.mine(keys))
+
+if __name__ == "__main__":
+    with context.Pool(1) as pool:
+        assert not pool.apply(is_full_member)
+        node.close()
+        until(lambda: pool.apply(is_full_member), 60)
+        node.start()
+        until(lambda: len(node.members()) == 2, 60)
+        before = count_keys()
+        until(lambda: 0 < pool.apply(count_keys) == 100 - count_keys(), 60)
+    print(before)
+"""
+
 KILLS_PARENT = """
 node = BlockingNode(Config(**settings), after_fork="rejoin").start()
 
@@ -172,6 +194,10 @@ def test_worker_stores_its_writes_after_the_parent_has_closed_its_node(
             # The parent serves its own replicas until it has recovered the child's directory.
             until(lambda: entries.get("second", timeout=60), 60)
         assert dict(entries.items(timeout=60)) == {"first": 1, "second": 1}
+
+
+def test_promoted_worker_owns_no_keys_until_it_asks_for_them(run, settings):
+    assert run(RESTARTS_NODE, "fork", "", settings("application")) == 100
 
 
 def test_worker_without_a_disk_becomes_a_full_member_when_it_is_alone(run, settings):
