@@ -26,13 +26,14 @@ claim lists the processes that did so, and an acceptor lets it replace a claim o
 A record says nothing about windows that began after the leave, because another process may have
 voted on them under the same name, for example from a copy of the directory. If a cluster is stopped
 overnight, however, no member could then vote on the new day. Each acceptor therefore reports the
-period between its own last leave and its start, in which it was *idle*. The claimant also votes on
-the windows that began while every expected member was idle, since no ballot was won in them.
+periods between the processes of its own record and its own start, in which it was *idle*. The
+claimant also votes on the windows that began while every expected member was idle, since no ballot
+was won in them.
 """
 
 from __future__ import annotations
 
-from functools import partial
+from functools import partial, reduce
 from operator import index
 from typing import NamedTuple
 
@@ -47,7 +48,7 @@ from coterie.gossip.timing import SECOND
 from coterie.gossip.wire import fields
 from coterie.gossip.wire.rpc_kinds import RpcKind
 
-from .discarded_windows import NEVER, Period
+from .discarded_windows import Period
 from .quota_borrowing import ExactRateLimits, SavedUsage
 from .quota_grants import QuotaGrants, SavedGrants
 
@@ -84,6 +85,8 @@ class QuotaRecord(NamedTuple):
     processes: tuple[SavedProcess, ...] = ()
     idle_since: int | None = None
     """No saved process saw a window that begins from this time on. None if it is unknown."""
+    idle: tuple[tuple[int, int], ...] = ()
+    """The periods between the saved processes."""
 
 
 class QuotaResumption:
@@ -117,10 +120,10 @@ class QuotaResumption:
             """Each name's latest claim, as (record epoch, claimant replica, claimant epoch)."""
         except (TypeError, ValueError) as error:
             raise CrdtError(f"malformed quota record: {error!r}") from None
-        self._former_name = self._record.name if self._record else ""
-        self._idle_since = self._record.idle_since if self._record else None
-        self._agreed: dict[str, Period] = {}
-        """The acceptors that have agreed, each with the period in which it was idle."""
+        self._found = self._record
+        """The record that was on the disk at the start."""
+        self._agreed: dict[str, list[Period]] = {}
+        """The acceptors that have agreed, each with the periods in which it was idle."""
         self._asked: dict[str, int] = {}
         """The epoch of each acceptor's process that is being asked."""
         self.has_work = persistence.is_durable
@@ -133,6 +136,9 @@ class QuotaResumption:
         """Give up this process's quotas and its vote, and save them for the next process."""
         me, names = self._membership.me, self._quotas.names
         record, self._record = self._usable_record(), None
+        if self._found is not None and not names:
+            # A process without `expected`, such as one that recovers shards, has never voted.
+            self._persistence.save_quotas(pack(self._found))
         if not self._persistence.is_durable or me.name not in names:
             return
         known = {me.name, *filter(self._membership.last_claim, names)}
@@ -141,6 +147,8 @@ class QuotaResumption:
         if record is None or is_stuck or len(record.processes) >= MAX_SAVED_PROCESSES:
             acceptors = tuple(sorted(known)) if 2 * len(known) > len(names) else names
             record = QuotaRecord(me.name, me.epoch, names, acceptors)
+        else:
+            record = record._replace(idle=tuple(self._idle()))
         self._confirm_clock()
         grants, idle_since = self._quotas.stop(self._clock_offset)
         process = SavedProcess(self._quotas.replica, grants, self._limits.take_usage())
@@ -208,14 +216,14 @@ class QuotaResumption:
                 del self._asked[acceptor.name]
             return
         try:
-            idle = Period(*map(index, unpack(body)))
-        except (CrdtError, TypeError):
+            idle = [Period(*map(index, each)) for each in unpack(body)[:MAX_SAVED_PROCESSES]]
+        except (CrdtError, TypeError, KeyError):
             # The response is `REFUSED`, or malformed.
             self._record = None
         else:
             self._on_agreed(acceptor.name, idle, now)
 
-    def _on_agreed(self, name: str, idle: Period, now: int) -> None:
+    def _on_agreed(self, name: str, idle: list[Period], now: int) -> None:
         """Record that the acceptor `name` has agreed, and resume the record if all have."""
         self._agreed[name] = idle
         record = self._usable_record()
@@ -225,17 +233,21 @@ class QuotaResumption:
         for _, grants, usage in record.processes:
             untracked = self._limits.add_usage(SavedUsage(*usage))
             self._quotas.resume(SavedGrants(*grants), except_in=untracked)
-        periods = [self._agreed.get(member, NEVER) for member in record.expected]
-        self._quotas.lift_embargo([(max(p.start for p in periods), min(p.end for p in periods))])
+        periods = (self._agreed.get(member, []) for member in record.expected)
+        self._quotas.lift_embargo(reduce(_overlaps, periods))
         self._quotas.finish_resumption(now)
 
     # Accepting.
 
-    def _idle(self) -> Period:
-        """Return a period such that no process of this member saw a window begin in it."""
-        if self._idle_since is None or self._former_name != self._membership.me.name:
-            return NEVER
-        return Period(self._idle_since, self._quotas.embargo_end() + 1)
+    def _idle(self) -> list[Period]:
+        """Return the periods in which no process of this member saw a window begin."""
+        record = self._found
+        if record is None or record.name != self._membership.me.name:
+            return []
+        periods = [Period(*period) for period in record.idle]
+        if record.idle_since is not None:
+            periods.append(Period(record.idle_since, self._quotas.embargo_end() + 1))
+        return periods
 
     def _on_claim(self, caller: Claim, body: bytes, _: int, respond: Responder, now: int) -> None:
         """Agree to a claim once it is saved, unless it conflicts with an earlier claim."""
@@ -255,3 +267,9 @@ class QuotaResumption:
             self._persistence.when_durable(partial(respond, pack(self._idle())), now)
         else:
             respond(REFUSED, now)
+
+
+def _overlaps(first: list[Period], second: list[Period]) -> list[Period]:
+    """Return the periods that are part of both `first` and `second`."""
+    periods = {Period(max(a.start, b.start), min(a.end, b.end)) for a in first for b in second}
+    return sorted(period for period in periods if period.start < period.end)[-MAX_SAVED_PROCESSES:]

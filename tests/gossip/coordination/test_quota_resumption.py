@@ -114,6 +114,30 @@ def test_window_that_began_while_all_were_stopped_has_its_full_rate(size, offset
     assert cluster.drain() == RATE - 1
 
 
+def test_new_window_survives_a_restart_before_the_other_members_are_back():
+    cluster = QuotaCluster()
+    cluster.stop(*cluster.names)
+    cluster.skip_to_next_window(offset=3600)
+    cluster.start("n0")
+    cluster.net.run(20)
+    cluster.restart("n0")
+    cluster.start("n1", "n2")
+    assert cluster.drain() == RATE
+
+
+def test_process_without_expected_members_passes_the_record_on():
+    cluster = QuotaCluster()
+    assert cluster.hit("n0", RATE // 3)
+    assert cluster.hit("n1")
+    cluster.stop(*cluster.names)
+    expected, cluster.expected = cluster.expected, None
+    cluster.start("n1", "n2")
+    cluster.stop("n1", "n2")
+    cluster.expected = expected
+    cluster.start(*cluster.names)
+    assert cluster.drain() == 2 * RATE // 3 - 1
+
+
 def test_record_is_replaced_once_it_is_full(monkeypatch):
     monkeypatch.setattr(quota_resumption, "MAX_SAVED_PROCESSES", 2)
     cluster = QuotaCluster()
