@@ -55,9 +55,9 @@ MUTANTS = {
     "reset-part-is-used-again": Bug("crdt.core.lanes:LaneWriter.new_part", "+= 1", "= 1"),
     # Short-lived processes.
     "trust-starts-over-in-each-process": Bug(
-        "gossip.cluster_clock:ClusterClock.is_trusted.fget",
-        "self._is_unbroken or has_agreed or ",
-        "",
+        "gossip.cluster_clock:ClusterClock._update_trusted",
+        "self._trusted.observe(self._offset, self._last_read_at, TRUSTED_AFTER_NS)",
+        "self._trusted.offset = None",
     ),
     "confirmed-time-is-not-inherited": Bug(
         "gossip.cluster_clock:ClusterClock._inherit", "if confirmed_time and", "if False and"
@@ -69,7 +69,7 @@ MUTANTS = {
         "self._log_length() >= self._timing.horizon_events",
     ),
     "overwrites-end-the-wait-of-shards": Bug(
-        "gossip.sharding.expiry:ShardExpiry.tombstone_bound",
+        "gossip.sharding.expiry:ShardExpiry._count_tombstones",
         "len(replica.shard.tombstones)",
         "replica.shard.seen.count_dots()",
     ),
