@@ -20,8 +20,13 @@ from typing import Any
 
 import trio
 
-from coterie.crdt import CausalContext, Store
-from coterie.crdt.maintenance.erasure import remove_hidden_values, remove_invisible_leaves
+from coterie.crdt import CausalContext
+from coterie.crdt.core.keys import encode_key
+from coterie.crdt.maintenance.erasure import (
+    leaf_filter,
+    remove_hidden_values,
+    remove_invisible_leaves,
+)
 from coterie.crdt.store.formats import clear_decoder_caches
 from coterie.gossip import Peer
 from coterie.node.erasure.keys import recovered_keys
@@ -83,12 +88,38 @@ class LocalErasure:
         # A member that makes no progress must not keep this member from responding.
         with trio.move_on_after(_half_of_remaining_time()):
             # Wait for the removals, and then for the rest of the log, which may name the same keys.
-            if await self._until_stable(removed) and await self._until_stable(_logged_dots(store)):
+            if await self._until_stable(removed) and await self._until_stable(self._logged_dots()):
                 # Remove what a plain removal leaves behind: expired entries and counter tombstones.
                 self._apply(remove_invisible_leaves, store, name, key, prefix=is_prefix)
                 # That removal has put the keys in the log again.
-                return await self._until_stable(_logged_dots(store))
+                return await self._until_stable(self._logged_dots())
         return False
+
+    def _logged_dots(self) -> CausalContext:
+        """Return the dots that must become stable before the log can no longer name the target.
+
+        If a process is killed after one of its pushes was lost, its later updates follow a gap, and
+        never leave the log. They must not block the erasure of other keys.
+        """
+        store, (name, key, is_prefix) = self._peer.store, self._target
+        is_selected, encoded_name = leaf_filter(name, key, prefix=is_prefix), encode_key(name)
+        spans = []
+        for replica, log in store.log.items():
+            before_gap = store.context.seen(replica)
+            needed = [
+                counter
+                for counter, leaf in log.items()
+                # The keys of a deadline and of its cutoffs contain the name too.
+                if counter <= before_gap
+                or is_selected(leaf)
+                or (key is None and encoded_name in leaf)
+            ]
+            if needed:
+                spans.append((replica, 1, max(needed)))
+        # An evicted log entry still leaves its key for the garbage collector.
+        for replica, keys in store.update_log.evicted.garbage.items():
+            spans.append((replica, 1, max(keys.values())))
+        return CausalContext(spans)
 
     def _wipe_memory(self, *, has_tombstones: bool) -> None:
         """Clear the caches and indexes that may still refer to the erased data."""
@@ -169,16 +200,6 @@ class LocalErasure:
 
 def _half_of_remaining_time() -> float:
     return max(0.0, trio.current_effective_deadline() - trio.current_time()) / 2
-
-
-def _logged_dots(store: Store) -> CausalContext:
-    """Return the dots whose keys the store keeps until they are stable."""
-    logged = [(name, 1, max(log)) for name, log in store.log.items() if log]
-    # An entry that was evicted from the log early still leaves its key for the garbage collector.
-    evicted = [
-        (name, 1, max(keys.values())) for name, keys in store.update_log.evicted.garbage.items()
-    ]
-    return CausalContext(logged + evicted)
 
 
 async def _wipe_files(disk: Disk) -> bool:
