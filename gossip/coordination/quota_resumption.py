@@ -234,7 +234,8 @@ class QuotaResumption:
             untracked = self._limits.add_usage(SavedUsage(*usage))
             self._quotas.resume(SavedGrants(*grants), except_in=untracked)
         periods = (self._agreed.get(member, []) for member in record.expected)
-        self._quotas.lift_embargo(reduce(_overlaps, periods))
+        all_idle = reduce(_overlaps, periods)
+        self._quotas.lift_embargo(all_idle)
         self._quotas.finish_resumption(now)
 
     # Accepting.
