@@ -14,7 +14,9 @@ Each scenario gets a trio run of its own, so the test is a plain function and ne
 
 The default seed is 0. Override it per test with `@pytest.mark.sim_seed(7)`, or for all tests with
 `--sim-seed 7`. With `--sim-seed 0:50`, each test runs with fifty seeds. A failing test reports its
-seed.
+seed, and an explanation of its last run. If that run has used `random_faults`, the test is first
+executed again with fewer faults (`sim/app/shrinking.py`). `--sim-report DIRECTORY` also writes an
+HTML page for each failure.
 
 Every pytest run loads this module wherever coterie is installed. It therefore imports coterie only
 when a test uses the fixture, and supports pytest 7.2 and pluggy 1.0. It lives outside the `coterie`
@@ -23,8 +25,12 @@ package, so a project with its own `coterie` or `sim` module can still run its t
 
 from __future__ import annotations
 
+import re
 import shlex
+import sys
 from collections.abc import Awaitable, Callable, Generator
+from functools import partial
+from hashlib import blake2b
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -32,9 +38,13 @@ import pytest
 
 if TYPE_CHECKING:
     from coterie.sim.app import Outcome, SimulatedCluster
+    from coterie.sim.app.runner import Supervisor
+    from coterie.sim.app.shrinking import Attempt
 
 FIXTURE = "simulated_cluster"
 SEED_OF_TEST: pytest.StashKey[int] = pytest.StashKey()
+SUPERVISOR: pytest.StashKey[Supervisor] = pytest.StashKey()
+IS_REPEATED: pytest.StashKey[bool] = pytest.StashKey()
 
 
 class SimulatedClusters:
@@ -63,11 +73,18 @@ class SimulatedClusters:
             backend: The library that `scenario` and `program` use: "trio" or "asyncio".
             **cluster: Further arguments of `SimulatedCluster`, such as `faults` or `program`.
         """
-        _check_name()
+        # pytest omits this frame from a traceback.
+        __tracebackhide__ = True
+        if file := _shadowing_file():
+            raise pytest.UsageError(
+                f"{FIXTURE} needs coterie.sim, which {file} does not have; try: another"
+                " name for that file, or if it is not yours, reinstall coterie"
+            )
         from coterie.sim.app import SimulatedCluster, run
         from coterie.sim.app.runner import DEFAULT_RUN_LIMIT_SECONDS
 
         async def main() -> Any:
+            __tracebackhide__ = True
             async with SimulatedCluster(nodes, **cluster) as running:
                 await running.converged(timeout=60.0)
                 return await scenario(running)
@@ -80,15 +97,23 @@ class SimulatedClusters:
 def simulated_cluster(request: pytest.FixtureRequest) -> SimulatedClusters:
     """Return a function that runs a scenario on a cluster of real nodes in virtual time."""
     mark = request.node.get_closest_marker("sim_seed")
-    if mark is not None and (len(mark.args), mark.kwargs) != (1, {}):
+    if mark is not None and (len(mark.args) != 1 or mark.kwargs.keys() - {"faults"}):
         raise pytest.UsageError("the mark sim_seed takes one number: @pytest.mark.sim_seed(7)")
+    # If another module shadows coterie, the test's call of the fixture reports that.
+    if not _shadowing_file():
+        import coterie.sim.app.runner  # noqa: F401  # for `pytest_runtest_call`
     seed = getattr(request, "param", mark.args[0] if mark else 0)
     request.node.stash[SEED_OF_TEST] = seed
     return SimulatedClusters(seed)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add `--sim-seed`."""
+    """Add `--sim-seed` and `--sim-report`."""
+    parser.getgroup("coterie").addoption(
+        "--sim-report",
+        metavar="DIRECTORY",
+        help="write an HTML report to this directory for each simulated test that fails",
+    )
     parser.getgroup("coterie").addoption(
         "--sim-seed",
         metavar="N or A:B",
@@ -99,7 +124,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Register the mark, and reject malformed seeds before any test runs."""
     _seeds(config)
-    config.addinivalue_line("markers", f"sim_seed(seed): the seed of {FIXTURE} in this test")
+    config.addinivalue_line(
+        "markers", f"sim_seed(seed, faults=None): the seed of {FIXTURE}, and a fixed schedule"
+    )
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -111,26 +138,134 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
-    """Add the seed, and the command that reproduces the failure, to the report of a failed test."""
-    report = (yield).get_result()
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
+    """Supervise the simulated runs of a test, whether or not it uses the fixture."""
+    runner = sys.modules.get("coterie.sim.app.runner")
+    if runner is None:
+        yield
+        return
+    if IS_REPEATED not in item.stash:
+        mark = item.get_closest_marker("sim_seed")
+        is_pinned = mark is not None and len(mark.args) == 1 and "faults" in mark.kwargs
+        schedules = {mark.args[0]: mark.kwargs["faults"]} if mark and is_pinned else {}
+        item.stash[SUPERVISOR] = runner.Supervisor(schedules)
+    item.stash[SUPERVISOR].keeps_log = item.config.getoption("sim_report") is not None
+    runner.supervisors.append(item.stash[SUPERVISOR])
+    yield
+    runner.supervisors.pop()
+
+
+# This wrapper is the outermost, so that it sees the outcome of an expected failure.
+@pytest.hookimpl(hookwrapper=True, tryfirst=True)
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, Any, None]:
+    """Add the explanation, the seed and the command that repeats a failure to its report."""
+    supervisor = item.stash.get(SUPERVISOR, None) if call.when == "call" else None
+    run = supervisor and supervisor.last_run
+    error = call.excinfo.value if call.excinfo else None
+    if run and error:
+        from coterie.sim.app.explanation import remove_explanations
+
+        # Most styles of traceback would show the explanation a second time.
+        remove_explanations(error)
+    result = yield
+    if IS_REPEATED in item.stash:
+        return
+    report = result.get_result()
+    if run and run.hosts and error and report.failed:
+        from coterie.sim.app.shrinking import Attempt
+
+        result.force_result(report := _explain(item, Attempt(error, run, report)))
+    if supervisor:
+        # pytest keeps its items until the end of the session.
+        del item.stash[SUPERVISOR]
     seed = item.stash.get(SEED_OF_TEST, None)
     if seed is not None and report.failed:
-        # The test id contains the seed only if the option was given.
-        option = f"--sim-seed {seed} " if item.config.getoption("sim_seed") is not None else ""
-        again = f"pytest {option}{shlex.quote(item.nodeid)}"
-        report.sections.append((FIXTURE, f"seed {seed}; again: {again}"))
+        report.sections.append((FIXTURE, f"seed {seed}; again: {_command(item)}"))
 
 
-def _check_name() -> None:
-    """Raise `UsageError` if a module of the project under test shadows `coterie`."""
+def _command(item: pytest.Item) -> str:
+    """Return the command that runs `item` again."""
+    # The test id contains the seed only if the option was given.
+    has_option = item.config.getoption("sim_seed") is not None and SEED_OF_TEST in item.stash
+    option = f"--sim-seed {item.stash[SEED_OF_TEST]} " if has_option else ""
+    return f"pytest {option}{shlex.quote(item.nodeid)}"
+
+
+def _explain(item: pytest.Item, attempt: Attempt) -> Any:
+    """Shrink the failed `attempt` if possible, and return the report with its explanation."""
+    from coterie.sim.app.report import render_failure
+    from coterie.sim.app.shrinking import shrink
+
+    lines = []
+    if attempt.run and attempt.run.block_count and attempt.run.schedule is None:
+        attempt, summary = shrink(attempt, partial(_repeat, item))
+        lines.append(summary)
+    error, run, report = attempt
+    assert run is not None
+    assert error is not None
+    lines.insert(0, run.explain(error))
+    if (directory := item.config.getoption("sim_report")) is not None:
+        name = re.sub(r"[^\w.=-]+", "-", item.name, flags=re.ASCII).strip("-")[:100]
+        unique = blake2b(item.nodeid.encode(errors="replace"), digest_size=4).hexdigest()
+        path = item.config.invocation_params.dir / directory / f"{name}-{unique}.html"
+        page = render_failure(run, error, "\n".join(lines), _command(item))
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(page, encoding="utf-8", errors="replace")
+            lines.append(f"Report: {path}")
+        except OSError as problem:
+            lines.append(f"The report cannot be written: {problem}")
+    text = "\n".join(lines)
+    # A part of the traceback precedes the captured output, and `--show-capture` cannot hide it.
+    if hasattr(report.longrepr, "addsection") and item.config.getoption("tbstyle") != "line":
+        report.longrepr.addsection("explanation", text)
+    else:
+        report.sim_explanation = text
+    return report
+
+
+def _repeat(item: Any, supervisor: Supervisor) -> Attempt:
+    """Execute the test `item` again with new fixtures, and leave it ready for its teardown."""
+    from coterie.sim.app.shrinking import Attempt
+
+    item.stash[SUPERVISOR], item.stash[IS_REPEATED] = supervisor, True
+    sections, item._report_sections = item._report_sections, []
+    try:
+        # With the parent as the next item, only the fixtures of this test are torn down.
+        _run_phase(item, "teardown", nextitem=item.parent)
+        item._initrequest()
+        error, report = _run_phase(item, "setup")
+        if error is None:
+            error, report = _run_phase(item, "call")
+    finally:
+        del item.stash[IS_REPEATED]
+        item._report_sections = sections
+    return Attempt(error, supervisor.last_run, report)
+
+
+def _run_phase(item: Any, when: Any, **arguments: Any) -> tuple[BaseException | None, Any]:
+    hook = partial(getattr(item.ihook, f"pytest_runtest_{when}"), item=item, **arguments)
+    call = pytest.CallInfo.from_call(hook, when, (KeyboardInterrupt, pytest.exit.Exception))
+    report = item.ihook.pytest_runtest_makereport(item=item, call=call)
+    return call.excinfo.value if call.excinfo else None, report
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """Show the explanations of the failures that have no traceback, as with `--tb=line`."""
+    for report in terminalreporter.stats.get("failed", ()):
+        if explanation := getattr(report, "sim_explanation", ""):
+            terminalreporter.write_sep("-", f"explanation of {report.nodeid}")
+            terminalreporter.write_line(explanation)
+
+
+def _shadowing_file() -> str:
+    """Return the module of the project under test that shadows `coterie`, or "" if none does."""
     import coterie
 
-    if not hasattr(coterie, "__path__") or find_spec("coterie.sim") is None:
-        raise pytest.UsageError(
-            f"{FIXTURE} needs coterie.sim, which {coterie.__file__} does not have; try: another"
-            " name for that file, or if it is not yours, reinstall coterie"
-        )
+    is_shadowed = not hasattr(coterie, "__path__") or find_spec("coterie.sim") is None
+    return str(coterie.__file__) if is_shadowed else ""
 
 
 def _seeds(config: pytest.Config) -> range:

@@ -41,6 +41,8 @@ class Category(Enum):
     TRANSPORT = Style("acks and message parts", "arrow", 180)
     MEMBERSHIP = Style("membership changes", "triangle", 45)
     WRITES = Style("writes", "square", 140)
+    LOST_WRITES = Style("lost writes", "square", 355)
+    LEADERS = Style("leadership", "bar", 275)
     APPLICATION = Style("application activity", "dot", 310)
     LIFECYCLE = Style("starts and leaves", "bar", 212)
     FAULTS = Style("faults", "bar", 350)
@@ -204,6 +206,10 @@ class Labeler:
         """Label `record`. `messages` are a datagram's contents, or None if it is undecryptable."""
         if record.kind in (Kind.PARTITION, Kind.CUT, Kind.REBIND):
             self._needs_healing = True
+        if record.kind is Kind.WRITE and record.payload:
+            # The report of an application adds these records, which name their category.
+            name, _, text = record.payload.decode().partition(" ")
+            return Label(Category[name], text)
         if record.kind in EVENT_LABELS:
             return EVENT_LABELS[record.kind]
         if record.kind in DATAGRAM_OUTCOMES:
@@ -321,8 +327,10 @@ def describe_message(message: wire.Message) -> str:
 def describe_cut(record: Record, nodes: int) -> str:
     """Describe a `PARTITION` or `CUT` event in a cluster of `nodes` nodes."""
     if record.kind is Kind.CUT:
-        name, _, flap, *_ = literal_eval(record.payload.decode())
-        return f'{"flapping " if flap else ""}cut "{name}"'
+        name, blocked, flap, *_ = literal_eval(record.payload.decode())
+        # A cut that has no name of its own is numbered.
+        text = _describe_links(blocked) if re.fullmatch(r"cut \d+", name) else f'cut "{name}"'
+        return f"flapping {text}" if flap else text
     groups, one_way = literal_eval(record.payload.decode())
     groups = groups[:1] if one_way else groups
     rest = sorted(set(range(nodes)).difference(*groups))
@@ -330,3 +338,14 @@ def describe_cut(record: Record, nodes: int) -> str:
     if one_way:
         return f"one-way partition: {' cannot send to '.join(sides)}"
     return f"partition: {' | '.join(sides)}"
+
+
+def _describe_links(blocked: list[tuple[int, list[int]]]) -> str:
+    """Describe a cut, given the destinations that each source cannot reach."""
+    sources: dict[str, list[str]] = {}
+    for source, targets in blocked:
+        sources.setdefault(" ".join(f"n{target}" for target in targets), []).append(f"n{source}")
+    links = [(" ".join(senders), receivers) for receivers, senders in sources.items()]
+    if len(links) == 2 and links[0] == links[1][::-1]:
+        return f"partition: {' | '.join(links[0])}"
+    return "partition: " + ", ".join(f"{a} cannot send to {b}" for a, b in links)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from heapq import heappop, heappush
 from itertools import count
 from typing import NamedTuple
@@ -52,6 +52,8 @@ class Wire:
         reject_unsupported_faults(faults)
         self.network = Network(len(addresses), seed, faults)
         self.messages = 0
+        self.on_send: dict[int, Callable[[bytes], None]] = {}
+        """For some hosts, a function to call with each datagram that the host sends."""
         self._addresses = addresses
         self._trace = trace
         self._index = {address: index for index, address in enumerate(addresses)}
@@ -74,6 +76,8 @@ class Wire:
     def send(self, source: int, datagram: bytes, address: Address) -> None:
         """Send a datagram, deciding immediately whether and when it will arrive."""
         self.messages += 1
+        if source in self.on_send:
+            self.on_send[source](datagram)
         at = now()
         target = self._index.get(address, NO_INDEX)
         if target == NO_INDEX:

@@ -150,6 +150,11 @@ class Network:
         """Remove all cuts. Link overrides stay in effect."""
         self.cuts.clear()
 
+    def faults_of(self, source: int, destination: int) -> Faults:
+        """Return the faults of the link from `source` to `destination`."""
+        link = self._links.get((source, destination))
+        return self.faults if link is None else link.faults
+
     def set_link(self, source: int, destination: int, faults: Faults) -> None:
         """Override the faults of the link from `source` to `destination`."""
         self._link((source, destination)).set(faults)

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.sim.suites import WITHOUT_SLOW_PLUGINS, suite
+
 ROOT = Path(__file__).parent.parent.parent
 
 SUITE = """
@@ -35,20 +37,6 @@ def test_fails_on_odd_seeds(simulated_cluster):
 def test_needs_no_cluster():
     pass
 """
-
-
-WITHOUT_SLOW_PLUGINS = ("-p", "no:trio", "-p", "no:hypothesispytest", "-p", "no:anyio")
-"""Options that disable third-party plugins, which would double the startup time."""
-
-
-def suite(directory: Path, text: str, *options: str) -> subprocess.CompletedProcess[str]:
-    """Run `text` as a separate test suite, as a user of coterie would."""
-    (directory / "pytest.ini").write_text("[pytest]\naddopts = --strict-markers -ra\n")
-    (directory / "test_suite.py").write_text(text)
-    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-p", "no:schemathesis"]
-    return subprocess.run(
-        [*command, *options], cwd=directory, capture_output=True, text=True, timeout=60, check=False
-    )
 
 
 @pytest.mark.parametrize(

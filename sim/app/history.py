@@ -1,0 +1,360 @@
+"""Records what an application wrote in a simulated run, so that a failure can be explained.
+
+The recorder wraps callbacks of each simulated node, and only reads the node's tables. It therefore
+adds no task step and no trace event, and a real node has no code for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple
+
+from coterie.crdt import CausalContext
+from coterie.crdt.core.context import Dot
+from coterie.crdt.core.fragment import PAYLOAD, STAMP, Entry, Payload, dot_of
+from coterie.crdt.core.keys import decode_key
+from coterie.crdt.core.paths import walk
+from coterie.crdt.core.schema import TYPES
+from coterie.crdt.core.values import DELETED, REMOVED, key_to_element, pack, value_of
+from coterie.crdt.store.formats import INTERNAL_KEY_PREFIX
+from coterie.gossip import Peer
+from coterie.gossip.sharding.names import MAP_PREFIX_BYTES
+from coterie.sim.environment.trace import NO_INDEX, Kind, Record, Trace
+
+COUNTERS = ("counter", "gcounter", "bounded")
+LAST_WRITER_WINS = ("map", "register", "sharded map")
+
+DATAGRAMS_AND_COMMITS = (Kind.DELIVER, Kind.LOSE, Kind.REFUSE, Kind.BOUNCE, Kind.PERSIST)
+
+NO_KEY: Any = object()
+"""The `key` of a value without entries, such as a register or a counter."""
+
+
+class Place(NamedTuple):
+    """What a write changes: a map entry, a set element, or a whole value of another type."""
+
+    kind: str
+    names: tuple[str | bytes, ...]
+    """The name of the value, after the names of the maps in which it is nested."""
+    key: Any = NO_KEY
+
+
+@dataclass(eq=False, slots=True)
+class AppWrite:
+    """A write that the application made."""
+
+    at: int
+    position: int
+    """The number of trace events before the write."""
+    node: str
+    place: Place
+    value: Any
+    """The written value or `DELETED`. For a counter, the amount and the node's new total."""
+    stamp: int
+    dot: Dot
+    seen: CausalContext
+    """The writes of other processes that the writer had received."""
+    lost_to: AppWrite | None = None
+    """The concurrent write that replaced this one, although its writer had not seen this one."""
+    destroyed_by: str = ""
+    """The event after which no node had this write."""
+
+    @property
+    def is_marked(self) -> bool:
+        """Whether the write was lost or destroyed."""
+        return bool(self.lost_to or self.destroyed_by)
+
+    def has_seen(self, other: AppWrite) -> bool:
+        """Return whether the writer had `other` when it made this write."""
+        is_own = other.dot[0] == self.dot[0] and other.dot[1] < self.dot[1]
+        return is_own or other.dot in self.seen
+
+
+class Note(NamedTuple):
+    """A change of leadership."""
+
+    at: int
+    position: int
+    node: str
+    text: str
+
+
+@dataclass(slots=True)
+class Process:
+    """One run of a node."""
+
+    peer: Peer
+    name: str
+    recorded: int = 0
+    """The counter of the latest update that has been recorded."""
+    seen: tuple[int, CausalContext] = field(default_factory=lambda: (-1, CausalContext()))
+    """The store's `join_count`, and a copy of its context from that time."""
+    end: str = ""
+    """How the process ended, or "" while it runs."""
+    ended_at: int = 0
+    saved: CausalContext = field(default_factory=CausalContext)
+    """The updates that were on its disk when it ended."""
+    has_disk: bool = True
+    """Whether the process's disk still exists."""
+
+
+class History(Trace):
+    """The trace of a run, together with its faults, its writes and its final values."""
+
+    def __init__(self, clock: Callable[[], int], *, keep: bool) -> None:
+        super().__init__(keep=keep)
+        self._clock = clock
+        self.events: list[tuple[int, Record]] = []
+        """The faults, starts and membership events, each with its position in the trace."""
+        self.writes: list[AppWrite] = []
+        self.notes: list[Note] = []
+        self.ended_at: int | None = None
+        """When `finish` was first called. Nothing is recorded afterwards."""
+        self.values: dict[str, dict[Place, Any]] = {}
+        """The written values of each running node at that time."""
+        self.crashes: dict[str, tuple[str, int]] = {}
+        """The node and the time of each crash before that time, by the replica of the process."""
+        self.on_next_write: dict[str, Callable[[], object]] = {}
+        """For some nodes, a function to call once, during the node's next write."""
+        self._processes: dict[str, Process] = {}
+        """Every process of the run, by its replica."""
+        self._keys: dict[Place, dict[bytes, None]] = {}
+        """The store keys of each place. Only a counter has several, one for each writer."""
+        self._totals: dict[bytes, list[tuple[AppWrite, int]]] = {}
+        """The writes to each part of a counter, with the part's total."""
+        self._shard_callers: dict[tuple[bytes, bytes], str] = {}
+        """The node that last asked for a sharded write, by the key and the encoded value."""
+        self._shard_writes: set[tuple[bytes, int]] = set()
+
+    def record(
+        self,
+        at: int,
+        kind: Kind,
+        node: int = NO_INDEX,
+        peer: int = NO_INDEX,
+        payload: bytes = b"",
+        cause: int = NO_INDEX,
+    ) -> int:
+        """Add an event to the trace, and keep it unless it is a datagram or a commit."""
+        if kind not in DATAGRAMS_AND_COMMITS and self.ended_at is None:
+            self.events.append((self.length, Record(at, kind, node, peer, payload, cause)))
+        return super().record(at, kind, node, peer, payload, cause)
+
+    # Processes.
+
+    def attach(self, name: str, peer: Peer) -> None:
+        """Record the writes and elections of the process that has just started on node `name`."""
+        store, replicas, shards = peer.store, peer.rebalancer.replicas, peer.shard_coordinator
+        process = self._processes[store.replica] = Process(peer, name, store.last_counter)
+        store.set_callbacks(on_write=partial(self._on_write, process, store.on_write))
+        for component, method, wrapper in (
+            (shards, "put", self._on_shard_request),
+            (replicas, "write", self._on_shard_write),
+            (peer.elections, "campaign", self._on_campaign),
+        ):
+            setattr(component, method, partial(wrapper, process, getattr(component, method)))
+
+    def on_stopped(self, name: str, how: str) -> None:
+        """Record `how` the current process of node `name` has ended."""
+        for process in self._processes.values():
+            if process.name == name and not process.end:
+                process.end, process.ended_at = how, self._clock()
+                process.saved = (
+                    process.peer.components.persistence.committed_context or process.saved
+                )
+
+    def on_disk_lost(self, name: str) -> None:
+        """Record that the disk of node `name` has been replaced."""
+        for process in self._processes.values():
+            process.has_disk &= process.name != name
+
+    # Writes.
+
+    def _on_write(self, process: Process, notify: Callable[[], None]) -> None:
+        store = process.peer.store
+        log, first = store.log.get(store.replica, {}), process.recorded + 1
+        process.recorded = store.last_counter
+        for counter in range(first, process.recorded + 1) if self.ended_at is None else ():
+            key = log.get(counter)
+            if key is not None and not key.startswith(INTERNAL_KEY_PREFIX):
+                self._record_write(process, key, (store.replica, counter))
+        notify()
+
+    def _record_write(self, process: Process, key: bytes, dot: Dot) -> None:
+        store, place = process.peer.store, _place_of(key)
+        if process.seen[0] != store.join_count:
+            process.seen = store.join_count, store.context.copy()
+        self._keys.setdefault(place, {})[key] = None
+        stamp, payload = next(
+            ((w[STAMP], w[PAYLOAD]) for w in store.writes_of(key) if dot_of(w) == dot), (0, REMOVED)
+        )
+        value = DELETED if payload is REMOVED or payload is DELETED else payload
+        write = self._new_write(process.name, place, value, stamp, dot, process.seen[1])
+        if place.kind in COUNTERS:
+            earlier = self._totals.setdefault(key, [])
+            before = next((total for w, total in reversed(earlier) if write.has_seen(w)), 0)
+            after = _part_total(place.kind, store.entries.get(key, ()))
+            earlier.append((write, after))
+            write.value = after - before, self._read(process.peer, place)
+            if after == before:
+                # The write has only transferred rights, or has reset an empty part.
+                return
+        elif value is not DELETED:
+            write.value = value_of(value)
+        self._add(write)
+
+    def _new_write(self, node: str, *fields: Any) -> AppWrite:
+        return AppWrite(self._clock(), self.length, node, *fields)
+
+    def _add(self, write: AppWrite) -> None:
+        self.writes.append(write)
+        if (callback := self.on_next_write.pop(write.node, None)) is not None:
+            callback()
+
+    def _on_shard_request(
+        self, process: Process, put: Callable[..., Any], *arguments: Any, **options: Any
+    ) -> Any:
+        _shard, key, value, *_ = arguments
+        self._shard_callers[key, b"" if value is DELETED else pack(value)] = process.name
+        return put(*arguments, **options)
+
+    def _on_shard_write(
+        self,
+        process: Process,
+        write: Callable[[int, bytes, Payload, int], Entry],
+        shard_id: int,
+        key: bytes,
+        payload: Payload,
+        stamp: int,
+    ) -> Entry:
+        replaced = write(shard_id, key, payload, stamp)
+        # A retry may be executed by a second member, and expiry rewrites entries with their stamps.
+        if (key, stamp) not in self._shard_writes and self.ended_at is None:
+            self._shard_writes.add((key, stamp))
+            value, prefix = value_of(payload), key[:MAP_PREFIX_BYTES]
+            names = (each.peer.shard_names.by_prefix for each in self._processes.values())
+            name = next((known[prefix] for known in names if prefix in known), "?")
+            place = Place("sharded map", (name,), decode_key(key[MAP_PREFIX_BYTES:]))
+            encoded = b"" if value is DELETED else pack(value)
+            node = self._shard_callers.get((key, encoded), process.name)
+            shard = process.peer.rebalancer.replicas.by_shard[shard_id].shard
+            dot, seen = shard.last_dot(key), shard.seen.copy()
+            self._add(self._new_write(node, place, value, stamp, dot, seen))
+        return replaced
+
+    def _on_campaign(
+        self,
+        process: Process,
+        campaign: Callable[..., Any],
+        *arguments: Any,
+        notify: Callable[[], None],
+        **options: Any,
+    ) -> Any:
+        def on_change() -> None:
+            if candidacy.term is not None and not process.end and self.ended_at is None:
+                text = f"becomes the leader of {candidacy.name!r}"
+                if candidacy.end_reason:
+                    text = f"stops leading {candidacy.name!r}: {candidacy.end_reason}"
+                self.notes.append(Note(self._clock(), self.length, process.name, text))
+            notify()
+
+        candidacy = campaign(*arguments, notify=on_change, **options)
+        return candidacy
+
+    # The end of the run.
+
+    def finish(self) -> None:
+        """Stop recording, and keep what the nodes have now. Later calls have no effect."""
+        if self.ended_at is not None:
+            return
+        self.ended_at = self._clock()
+        latest = {process.name: process for process in self._processes.values()}
+        surviving = CausalContext()
+        for name, process in sorted(latest.items()):
+            peer = process.peer
+            if not process.end:
+                surviving.merge(peer.store.context)
+                self.values[name] = {place: self._read(peer, place) for place in self._keys}
+            elif process.has_disk:
+                surviving.merge(process.saved)
+        for write in self.writes:
+            if write.place in self._keys and write.dot not in surviving:
+                write.destroyed_by = self._cause_of_loss(write)
+        for replica, process in self._processes.items():
+            if process.end == "crash":
+                self.crashes[replica] = process.name, process.ended_at
+        # The stores may be large, and a failure's traceback keeps the history alive.
+        self._processes.clear()
+
+    def _cause_of_loss(self, write: AppWrite) -> str:
+        process = self._processes[write.dot[0]]
+        if write.dot in process.saved:
+            return f"the loss of {write.node}'s disk"
+        return f"the {process.end or 'exit'} of {write.node}"
+
+    def _read(self, peer: Peer, place: Place) -> Any:
+        """Return the value of `place` on `peer`, or `DELETED`. A real read could expire a name."""
+        entries = [peer.store.entries.get(key, ()) for key in self._keys[place]]
+        if place.kind in COUNTERS:
+            return sum(_part_total(place.kind, entry) for entry in entries)
+        (key,), (entry,) = self._keys[place], entries
+        if not entry or not peer.store.is_visible(key):
+            return DELETED
+        values = [value_of(write[PAYLOAD]) for write in entry]
+        return values if place.kind == "mvregister" else values[0]
+
+    def mark_lost_writes(self) -> None:
+        """Set `lost_to` for each write that a concurrent write has replaced.
+
+        Suppose that A writes 1 and then 2 during a partition, and that B later writes 3. Only the 2
+        has lost, because A itself replaced the 1.
+        """
+        by_place: dict[Place, list[AppWrite]] = {}
+        for write in self.writes:
+            if write.place.kind in LAST_WRITER_WINS and not write.destroyed_by:
+                by_place.setdefault(write.place, []).append(write)
+        for writes in by_place.values():
+            writes.sort(key=lambda write: (write.stamp, write.dot))
+            replaced = {*map(id, _replaced_knowingly(writes))}
+            for index, write in enumerate(writes[:-1]):
+                if id(write) not in replaced:
+                    write.lost_to = _winner(write, writes, index)
+
+
+def _replaced_knowingly(writes: list[AppWrite]) -> Iterator[AppWrite]:
+    """Yield the write that the writer of each of the sorted `writes` had as its current value."""
+    for index, write in enumerate(writes):
+        earlier = (writes[other] for other in range(index - 1, -1, -1))
+        if (current := next(filter(write.has_seen, earlier), None)) is not None:
+            yield current
+
+
+def _winner(loser: AppWrite, writes: list[AppWrite], index: int) -> AppWrite | None:
+    """Return the last of the writes that follow `writes[index]` without having seen it."""
+    winner = None
+    for other in range(index + 1, len(writes)):
+        if writes[other].has_seen(loser):
+            break
+        winner = writes[other]
+    return winner
+
+
+def _place_of(key: bytes) -> Place:
+    *_, last = steps = [*walk(key, TYPES)]
+    names, kind = tuple(decode_key(step.name) for step in steps), last.kind.NAME
+    if kind == "map":
+        return Place(kind, names, decode_key(key[last.end :]))
+    # `1`, `1.0` and `True` are distinct elements, although they are equal.
+    return Place(kind, names, repr(key_to_element(key[last.end :])) if kind == "set" else NO_KEY)
+
+
+def _part_total(kind: str, entry: Entry) -> int:
+    """Return what one writer's part adds to a counter."""
+    payloads: list[Any] = [write[PAYLOAD] for write in entry]
+    if kind == "gcounter" or not payloads:
+        return int(max(payloads, default=0))
+    # The totals of increments and decrements come first. A `counter` then has the reset amounts.
+    signs = (1, -1, -1, 1) if kind == "counter" else (1, -1)
+    return sum(sign * max(each[field] for each in payloads) for field, sign in enumerate(signs))

@@ -1,0 +1,50 @@
+"""Freezes the trio tasks of a simulated process, as `SIGSTOP` freezes a real one.
+
+trio cannot suspend a task from the outside. A paused task is therefore taken out of the scheduler's
+run queue as soon as it enters the queue, and is put back when its process resumes. Its timeouts
+expire meanwhile, and datagrams wait in its socket.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Hashable
+from contextvars import ContextVar
+
+import trio
+from trio._core._run import GLOBAL_RUN_CONTEXT
+
+current_process: ContextVar[Hashable] = ContextVar("coterie.pausable process", default=None)
+"""Identifies the process of the running task. The tasks that it starts inherit the value."""
+
+
+class Pauses(trio.abc.Instrument):
+    """The paused processes of one run."""
+
+    def __init__(self) -> None:
+        self._held: dict[Hashable, list[trio.lowlevel.Task]] = {}
+        """The tasks that are ready to run, for each paused process."""
+
+    def __contains__(self, process: Hashable) -> bool:
+        return process in self._held
+
+    def pause(self, process: Hashable) -> None:
+        """Run no further task whose `current_process` is `process`."""
+        self._held.setdefault(process, [])
+        trio.lowlevel.add_instrument(self)
+        for task in [*_run_queue()]:
+            self.task_scheduled(task)
+
+    def resume(self, process: Hashable) -> None:
+        """Let the tasks of `process` run again, if it is paused."""
+        _run_queue().extend(self._held.pop(process, ()))
+
+    def task_scheduled(self, task: trio.lowlevel.Task) -> None:
+        """Hold `task` back if its process is paused."""
+        if (held := self._held.get(task.context.get(current_process))) is not None:
+            _run_queue().remove(task)
+            held.append(task)
+
+
+def _run_queue() -> deque[trio.lowlevel.Task]:
+    return GLOBAL_RUN_CONTEXT.runner.runq

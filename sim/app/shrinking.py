@@ -1,0 +1,116 @@
+"""Removes faults from the schedule of a failed test, for as long as it fails at the same place.
+
+An attempt executes the whole test again, because a test usually keeps state outside its scenario,
+such as a list of confirmed orders.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from time import perf_counter
+from traceback import walk_tb
+from typing import Any, NamedTuple
+
+from coterie.node.errors import leaf_exceptions
+from coterie.sim.app.runner import Run, Supervisor
+from coterie.sim.app.schedule import Fault
+from coterie.sim.search.shrink import OutOfTimeError, ddmin
+
+BUDGET_SECONDS = 40.0
+"""The limit on the real time of all attempts together."""
+
+FEW_FAULTS = 3
+
+LIBRARIES = ("coterie", "coterie_pytest", "trio", "asyncio", "contextlib", "_pytest", "pluggy")
+"""The packages whose frames do not belong to the place of a failure."""
+
+
+class Attempt(NamedTuple):
+    """One execution of a test."""
+
+    error: BaseException | None
+    run: Run | None
+    """The last simulated run of the test."""
+    report: Any
+    """The test runner's description of the outcome."""
+
+
+def shrink(original: Attempt, execute: Callable[[Supervisor], Attempt]) -> tuple[Attempt, str]:
+    """Return the failing attempt with the fewest faults, and a text that says how to repeat it.
+
+    Args:
+        original: A failed attempt whose last run has used `random_faults`.
+        execute: Executes the test again.
+    """
+    assert original.run is not None
+    seed, faults, places = original.run.seed, original.run.faults, _places(original.error)
+    deadline, best = perf_counter() + BUDGET_SECONDS, original
+    results: dict[tuple[Fault, ...], bool] = {}
+
+    def fails(kept: Sequence[Fault]) -> bool:
+        nonlocal best, faults
+        if (key := tuple(kept)) not in results:
+            attempt = execute(Supervisor({seed: key}, deadline=deadline))
+            if perf_counter() > deadline:
+                raise OutOfTimeError
+            is_same_run = attempt.run is not None and attempt.run.seed == seed
+            results[key] = is_same_run and not places.isdisjoint(_places(attempt.error))
+            if results[key]:
+                best, faults = attempt, [*kept]
+        return results[key]
+
+    summary = (
+        f"The schedule had {_count(faults)}, and shrinking stopped after {BUDGET_SECONDS:g} s."
+    )
+    with suppress(OutOfTimeError):
+        if not fails(all_faults := faults):
+            return original, _not_reproduced("the test did not fail at the same place")
+        is_exact = _message(best.error) == _message(original.error)
+        if all_faults and fails(()) and not is_exact:
+            # State that earlier attempts have left behind makes every attempt fail.
+            return original, _not_reproduced("the test failed with another message")
+        ddmin(faults, fails)
+        # Removing a fault changes the rest of the run, so a subset can fail where a larger subset
+        # has passed.
+        if len(faults) > FEW_FAULTS:
+            any(fails([fault]) for fault in all_faults)
+        summary = f"The schedule was shrunk from {_count(all_faults)} to {len(faults)}."
+        if len(faults) == len(all_faults):
+            summary = "The test needs every fault of the schedule to fail."
+    if not faults:
+        summary = "The test also fails without any generated fault."
+    lines = ", ".join(f'"{fault}"' for fault in faults)
+    mark = f"@pytest.mark.sim_seed({seed}, faults=[{lines}])"
+    return best, f"{summary} To repeat this run, mark the test with:\n{mark}"
+
+
+def _not_reproduced(result: str) -> str:
+    return (
+        f"The failure did not reproduce: with the same faults, {result}. This is the original run."
+        "\nLook for state that outlives the test, real time, uuid4 or the order of a set."
+    )
+
+
+def _count(faults: Sequence[Fault]) -> str:
+    return f"{len(faults)} fault{'s' * (len(faults) != 1)}"
+
+
+def _places(error: BaseException | None) -> set[object]:
+    """Return the type and the application's call stack of each exception in `error`."""
+    places: set[object] = set()
+    for leaf in () if error is None else leaf_exceptions(error):
+        stack = [
+            (frame.f_code.co_filename, line)
+            for frame, line in walk_tb(leaf.__traceback__)
+            if frame.f_globals.get("__name__", "").partition(".")[0] not in LIBRARIES
+        ]
+        places.add((type(leaf).__qualname__, *stack))
+    return places
+
+
+def _message(error: BaseException | None) -> list[str]:
+    """Return the messages in `error`, without memory addresses."""
+    leaves = () if error is None else leaf_exceptions(error)
+    return [re.sub(r"0x[0-9a-f]+", "", str(leaf)) for leaf in leaves]

@@ -1,0 +1,179 @@
+"""Tests for generated faults and for pauses, under trio and asyncio."""
+
+import asyncio
+from collections import Counter
+from itertools import takewhile
+
+import pytest
+import trio
+
+from coterie.node import NodeClosed
+from coterie.sim import Faults, SimError
+from coterie.sim.app import SimulatedCluster, run, runner
+from coterie.sim.app.schedule import DEFAULT_KINDS, KINDS, Fault, generate
+from coterie.sim.environment.trace import Kind
+from tests.marks import few
+
+BACKENDS = pytest.mark.parametrize("backend", ["trio", "asyncio"])
+SLEEP = {"trio": trio.sleep, "asyncio": asyncio.sleep}
+NAMES = ("n0", "n1", "n2")
+
+
+def run_with(faults, main, **options):
+    """Run `main` with a fixed schedule."""
+    runner.supervisors.append(runner.Supervisor({0: faults}))
+    try:
+        return run(main, **options)
+    finally:
+        runner.supervisors.pop()
+
+
+def first_minute(seed, kinds=KINDS, names=NAMES):
+    return [*takewhile(lambda fault: fault.at < 60, generate(seed, 1, kinds, names))]
+
+
+def test_schedule_has_overlapping_faults_of_every_shape_and_survives_printing():
+    faults = [fault for seed in range(20) for fault in first_minute(seed)]
+    assert [Fault.parse(str(fault)) for fault in faults] == faults
+    assert {fault.kind for fault in faults} == {*KINDS}
+    cuts = [fault.target.split() for fault in faults if fault.kind == "partition"]
+    assert {(len(words), ">" in words) for words in cuts} == {(4, False), (4, True), (3, False)}
+    one = first_minute(0, DEFAULT_KINDS)
+    assert one == first_minute(0, DEFAULT_KINDS) != first_minute(1, DEFAULT_KINDS)
+    assert any(a.kind != b.kind and a.at < b.at < a.at + a.seconds for a in one for b in one)
+    assert max(fault.seconds for fault in one) > 15
+
+
+@pytest.mark.parametrize(
+    "line", ["crash", "crash n1 at 1", "fire n1 at 1 for 1", "loss n1 at 1 for 1"]
+)
+def test_malformed_fault_is_rejected(line):
+    with pytest.raises(SimError, match="invalid fault"):
+        Fault.parse(line)
+
+
+def test_unknown_kind_is_rejected():
+    async def main():
+        async with SimulatedCluster(1) as cluster, cluster.random_faults("partitions"):
+            pass
+
+    with pytest.raises(SimError, match="unknown kind of fault 'partitions'"):
+        run(main)
+
+
+@BACKENDS
+@pytest.mark.parametrize(("nodes", "seed"), few([(3, 0), (1, 1), (2, 2), (5, 3), (3, 4)], 2))
+def test_block_ends_with_everything_healed_and_is_deterministic(backend, nodes, seed):
+    async def program(node):
+        while True:
+            node.counter("ticks").increment()
+            await SLEEP[backend](1)
+
+    async def main():
+        async with SimulatedCluster(nodes, faults=Faults(jitter=0.001), program=program) as cluster:
+            async with cluster.random_faults(*KINDS):
+                for _ in range(40):
+                    await SLEEP[backend](0.5)
+                    assert cluster.running or nodes == 1
+            assert cluster.running == cluster.names
+            assert not cluster._network.cuts
+            assert {link.faults for link in cluster._network._links.values()} <= {cluster.faults}
+            assert not any(host.skew for host in cluster._hosts.values())
+
+    first, second = (run(main, seed=seed, backend=backend, keep=keep) for keep in (True, False))
+    assert first.trace_hash == second.trace_hash
+    assert {Kind.CRASH, Kind.LEAVE, Kind.PAUSE} & {record.kind for record in first.log}
+
+
+def test_only_the_named_kinds_occur():
+    async def main():
+        async with SimulatedCluster(3) as cluster, cluster.random_faults("pause"):
+            await trio.sleep(30)
+
+    kinds = Counter(record.kind for record in run(main, keep=True).log)
+    assert kinds[Kind.PAUSE] == kinds[Kind.RESUME] > 0
+    assert not kinds.keys() & {Kind.CRASH, Kind.LEAVE, Kind.CUT, Kind.LINK, Kind.SKEW}
+
+
+def test_next_disk_is_lost_only_after_the_node_has_caught_up():
+    async def main():
+        async with SimulatedCluster(2) as cluster:
+            cluster["n0"].map("m")["key"] = 1
+            await cluster.converged(10)
+            async with cluster.random_faults():
+                await trio.sleep(50)
+            await cluster.converged(60)
+            assert cluster["n0"].map("m")["key"] == 1
+
+    # n0 becomes ready in the partition, without the data that only n1 has.
+    faults = ["partition n0 | n1 at 1 for 35", "lost_disk n0 at 2 for 1"]
+    faults += ["lost_disk n1 at 30 for 1", "lost_disk n1 at 45 for 1"]
+    log = run_with(faults, main, keep=True).log
+    assert [(r.node, r.at // 10**9) for r in log if r.kind is Kind.CRASH] == [(0, 2), (1, 45)]
+
+
+@BACKENDS
+@pytest.mark.parametrize("seconds", [1.5, 3.5], ids=["leaving", "starting"])
+def test_failure_in_the_block_propagates_while_a_node_is_in_transition(backend, seconds):
+    async def main():
+        async with SimulatedCluster(3) as cluster:
+            await cluster.converged(10)
+            async with cluster.random_faults():
+                cluster["n2"].set("s").add(1)
+                await SLEEP[backend](seconds)
+                assert cluster.running == ("n0",)
+                raise KeyError("the application's own error")
+
+    faults = ["partition n0 n1 | n2 at 0 for 60", "pause n1 at 0.5 for 60"]
+    faults.append("restart n2 at 1 for 60" if seconds < 2 else "crash n2 at 1 for 2")
+    with pytest.raises(KeyError, match="own error"):
+        run_with(faults, main, backend=backend)
+
+
+@BACKENDS
+def test_pause_freezes_the_node_and_every_task_of_its_program(backend):
+    ticks = Counter()
+
+    async def tick(name):
+        while True:
+            await SLEEP[backend](1)
+            ticks[name] += 1
+
+    async def program(node):
+        if backend == "asyncio":
+            await asyncio.create_task(tick(node.name))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(tick, node.name)
+
+    async def main():
+        async with SimulatedCluster(3, program=program) as cluster:
+            await SLEEP[backend](2.5)
+            cluster.pause("n1")
+            cluster["n0"].set("s").add(1)
+            await SLEEP[backend](20)
+            assert (ticks["n0"], ticks["n1"], cluster.running) == (22, 2, ("n0", "n2"))
+            assert not cluster["n1"].set("s")
+            assert [m.state for m in cluster["n0"].members()] == ["alive", "failed", "alive"]
+            cluster.resume("n1")
+            await cluster.converged(30)
+            assert ticks["n1"] > 2
+            for stop in (cluster.crash, cluster.leave):
+                cluster.pause("n1")
+                await SLEEP[backend](1)
+                await (stop("n1") or SLEEP[backend](0))
+                await cluster.restart("n1")
+                assert cluster.running == NAMES
+
+    run(main, backend=backend)
+
+
+def test_sync_from_outside_fails_if_its_node_crashes_before_the_commit():
+    async def main():
+        async with SimulatedCluster(1) as cluster, cluster.random_faults():
+            await trio.sleep(2)
+            node = cluster["n0"]
+            node.set("s").add(1)
+            with pytest.raises(NodeClosed):
+                await node.sync(acks=1, timeout=5)
+
+    run_with(["crash n0 writing at 1 for 1"], main)

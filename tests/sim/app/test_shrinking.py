@@ -1,0 +1,195 @@
+"""Tests for what pytest does with a failed simulation: shrinking, explanations and reports."""
+
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+from tests.sim.browser import browse, needs_browser
+from tests.sim.suites import WITHOUT_SLOW_PLUGINS, suite
+
+LOST_UPDATE = """
+import pytest, trio
+
+def log(text):
+    with open("calls", "a") as file:
+        print(text, file=file)
+
+@pytest.fixture(scope="module")
+def shared():
+    log("shared")
+
+@pytest.fixture
+def awarded(shared):
+    log("setup")
+    yield []
+    log("teardown")
+
+def test_before(shared):
+    log("before")
+
+# MARK
+def test_points(simulated_cluster, awarded):
+    assert not awarded
+
+    async def program(node):
+        await trio.sleep(int(node.name[1]) + 1)
+        while trio.current_time() < 15:
+            node.map("points")[KEY] = node.map("points").get(KEY, 0) + 1
+            await node.sync(acks=1, timeout=5)
+            awarded.append(1)
+            await trio.sleep(2)
+
+    async def scenario(cluster):
+        async with cluster.random_faults("partition", "loss", "restart"):
+            await trio.sleep(15)
+        await cluster.converged(60)
+        is_right = cluster["n0"].map("points")[KEY] >= len(awarded)
+        assert is_right, "too few points"
+
+    simulated_cluster(scenario, nodes=2, program=program)
+
+def test_after(shared):
+    log("after")
+
+KEY = "</script><b>flo"
+"""
+
+
+def run_suite(directory, text, *options):
+    return suite(directory, text, *options, *WITHOUT_SLOW_PLUGINS).stdout
+
+
+@pytest.mark.slow
+@needs_browser
+def test_failed_test_is_shrunk_with_new_fixtures_and_its_mark_repeats_it(tmp_path):
+    output = run_suite(tmp_path, LOST_UPDATE, "--sim-report", "a/reports")
+    assert "1 failed, 2 passed" in output
+    assert re.search(r"shrunk from \d+ faults to 1\.", output), output
+    assert output.index("AssertionError: too few points") < output.index("<- LOST")
+    first, *attempts, last = (tmp_path / "calls").read_text().split()[1:]
+    assert (first, last) == ("before", "after")
+    assert attempts == ["setup", "teardown"] * (len(attempts) // 2)
+    assert len(attempts) > 4
+
+    (page,) = (tmp_path / "a/reports").iterdir()
+    assert f"Report: {page}" in output
+    dom = browse(tmp_path, page, "light", "--dump-dom")
+    assert "<b>flo" not in dom
+    selected = re.search(r'<tr[^>]*class="selected".*?</tr>', dom)[0]
+    assert "['&lt;/script&gt;&lt;b&gt;flo']" in selected
+    assert "LOST" in selected
+
+    (tmp_path / "calls").unlink()
+    mark = re.search(r"^@pytest.mark.sim_seed.*", output, re.MULTILINE)[0]
+    again = run_suite(tmp_path, LOST_UPDATE.replace("# MARK", mark))
+    assert re.findall(".*<- LOST.*", again) == re.findall(".*<- LOST.*", output)
+    assert (tmp_path / "calls").read_text().count("setup") == 1
+
+
+@pytest.mark.long
+def test_parallel_workers_shrink_and_explain(tmp_path):
+    output = run_suite(tmp_path, LOST_UPDATE, "-n2", "--tb=line", "--sim-seed", "0:2")
+    assert "2 failed, 2 passed" in output
+    assert output.count("@pytest.mark.sim_seed(") == 2
+
+
+FAILURES = """
+import pytest, trio
+from coterie.sim.app import SimulatedCluster, run
+
+calls = []
+
+async def conflict(cluster):
+    cluster.partition({"n0"})
+    for name in "n0", "n1":
+        cluster[name].register("motd").set(name)
+        await trio.sleep(1)
+
+def test_without_traceback(simulated_cluster):
+    async def scenario(cluster):
+        await conflict(cluster)
+        pytest.fail("my message", pytrace=False)
+    simulated_cluster(scenario)
+
+def test_after_the_run(simulated_cluster):
+    assert simulated_cluster(conflict).value == "my message"
+
+def test_without_the_fixture():
+    async def main():
+        async with SimulatedCluster(2) as cluster:
+            await conflict(cluster)
+            raise KeyError("my message")
+    run(main)
+
+@pytest.mark.xfail
+def test_expected_failure(simulated_cluster):
+    async def scenario(cluster):
+        calls.append("xfail")
+        async with cluster.random_faults():
+            assert False
+    simulated_cluster(scenario)
+
+def test_expected_failure_ran_once():
+    assert calls == ["xfail"]
+"""
+
+
+@pytest.mark.parametrize(
+    "style", ["line", *(pytest.param(s, marks=pytest.mark.slow) for s in ("auto", "native"))]
+)
+def test_every_kind_of_failure_is_explained_once(tmp_path, style):
+    output = run_suite(tmp_path, FAILURES, f"--tb={style}", "--show-capture=no")
+    assert "3 failed, 1 passed, 1 xfailed" in output
+    assert output.count("<- LOST to the concurrent write of 'n1'") == 3
+    assert output.index("my message") < output.index("<- LOST")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("check", ["len(calls) > 1", "not calls, f'{len(calls)} calls'"])
+def test_failure_that_depends_on_outside_state_is_reported_as_it_first_happened(tmp_path, check):
+    text = f"""
+import trio
+calls = []
+def test_flaky(simulated_cluster):
+    async def scenario(cluster):
+        calls.append(1)
+        async with cluster.random_faults("crash"):
+            await trio.sleep(10)
+        assert {check}
+    simulated_cluster(scenario)
+"""
+    output = run_suite(tmp_path, text)
+    assert "The failure did not reproduce" in output
+    assert "sim_seed(" not in output
+    assert "assert 1 > 1" in output or "1 calls" in output
+
+
+# Applications with typical mistakes.
+
+MISTAKES = (Path(__file__).parent / "mistakes.py").read_text()
+EVIDENCE = {
+    "points": r"points\['\w+'\] = \d+ +<- LOST to the concurrent write",
+    "seats": r"seats -= 1 \(now reads 0\)[\s\S]*seats -= 1 \(now reads",
+    "orders": r"orders\['order-\w+'\] = 'paid' +<- DESTROYED by the crash",
+    "invoices": r"\* n\d (is )?paused[\s\S]*becomes the leader of 'billing'",
+    "connections": r"connections \+= 1[\s\S]*\* n\d crash",
+    "usernames": r"users\['\w+'\] = 'n\d' +<- LOST to the concurrent write",
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", EVIDENCE)
+def test_default_faults_find_and_explain_a_mistake(tmp_path, name):
+    options = shlex.split(f"-x --sim-seed 0:30 -k '{name} and mistaken'")
+    output = run_suite(tmp_path, MISTAKES, *options)
+    assert int(re.search(r"shrunk from \d+ faults to (\d+)", output)[1]) <= 3
+    assert re.search(EVIDENCE[name], output), output
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", EVIDENCE)
+def test_corrected_application_passes(tmp_path, name):
+    output = run_suite(tmp_path, MISTAKES, "--sim-seed", "0:3", "-k", f"{name} and corrected")
+    assert "3 passed" in output, output
