@@ -29,7 +29,7 @@ class MemberEventReader(EventReader[MemberEvent]):
 
 
 class FirstEvents:
-    """The membership events with which a new subscription begins."""
+    """The membership events with which a new subscription begins, unless it passes `initial`."""
 
     def __init__(self) -> None:
         self.is_recording = False

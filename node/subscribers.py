@@ -75,9 +75,8 @@ class Subscribers:
     def add_member_reader(
         self, reader: EventReader[gossip.MemberEvent]
     ) -> EventReader[gossip.MemberEvent]:
-        """Deliver the kept events of the start and all future membership events to `reader`."""
-        self.first_events.replay(self.add(reader, self._member_readers))
-        return reader
+        """Deliver all future membership events to `reader`, and return it."""
+        return self.add(reader, self._member_readers)
 
     def add_unfiltered(self, reader: EventReader[Any]) -> None:
         """Deliver future membership events and broadcasts to `reader`."""
