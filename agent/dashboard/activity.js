@@ -3,22 +3,28 @@
 import { request } from "./agent.js";
 import { Component, StatusIcon, allOf, pluralize, html, formatList, resetIfUnchanged } from "./page.js";
 
+function describeMinority({ present, expected, missing }) {
+  return `Unknown: this member sees only ${present} of ${expected} expected members, and cannot compare its data with ${formatList(missing) ?? "the others"}.`;
+}
+
 /** Shows which members have all of this agent's data, currently and in recent polls. */
 export function Convergence({ live, agreement, history }) {
   const { holding, lacking } = agreement ?? { holding: [live.name], lacking: [] };
   const running = holding.length + lacking.length;
-  const summary = !agreement ? "Loading…" : lacking.length
+  const { minority } = live;
+  const names = [...new Set([...holding, ...lacking, ...(minority?.missing ?? [])])];
+  const summary = minority ? describeMinority(minority) : !agreement ? "Loading…" : lacking.length
     ? `${formatList(lacking)} ${lacking.length === 1 ? "does" : "do"} not have all data yet.`
     : running === 1
       ? "There are no other members to replicate to."
       : `${allOf(running, "running member")} have all data.`;
-  return html`<section class="panel convergence">
+  return html`<section class="panel convergence ${minority ? "minority" : ""}">
     <header><h2>Convergence</h2><span class="mono soft" title="Digest of the replicated data, excluding sharded maps and entries with a TTL. Members with equal digests have seen the same updates.">
       ${live.digest.slice(0, 12)}</span></header>
     <p>${summary}</p>
     <div class="squares" aria-hidden="true">
-      ${[...holding, ...lacking].slice(0, 400).map(
-        (name) => html`<i key=${name} title=${name} class=${lacking.includes(name) ? "lacking" : ""} />`,
+      ${names.slice(0, 400).map(
+        (name) => html`<i key=${name} title=${name} class=${holding.includes(name) && !minority?.missing.includes(name) ? "" : "lacking"} />`,
       )}
     </div>
     <svg class="history" viewBox="0 0 120 20" preserveAspectRatio="none" role="img"

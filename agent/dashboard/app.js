@@ -88,9 +88,10 @@ class App extends Component {
   pollData = coalesced(async () => {
     const [agreement, { services }] = await Promise.all([read("v1/dashboard/agreement"), read("v1/services")]);
     const running = agreement.holding.length + agreement.lacking.length;
-    this.setState(({ history }) => ({
-      agreement, services, history: [...history, agreement.holding.length / running].slice(-HISTORY_LENGTH),
-    }));
+    this.setState(({ history, live: { minority } }) => {
+      const fraction = Math.min(agreement.holding.length / running, minority ? minority.present / minority.expected : 1);
+      return { agreement, services, history: [...history, fraction].slice(-HISTORY_LENGTH) };
+    });
   });
 
   /** Fetches presence, leaders and rate limits. */

@@ -5,9 +5,10 @@ import { StatusIcon, allOf, html, formatCommand, formatList, formatBytes, plural
 const MAX_LISTED_LOSSES = 8;
 
 /** Returns an icon and a one-sentence summary of the cluster's state. */
-function headline({ members, name, phase, ready, reason, losses, shards }, agreement, unreached, services, lost) {
+function headline({ members, name, phase, ready, reason, losses, shards, minority }, agreement, unreached, services, lost) {
   if (lost) return ["failed", `${name} is not responding: showing its last known state`];
   if (phase !== "running") return ["suspect", `${name} is leaving the cluster`];
+  if (minority) return ["failed", `${name} is in a minority: it sees ${minority.present} of ${minority.expected} expected members`];
   // Other observers are scripts and shells, whose failure does not affect the cluster.
   const relevant = members.filter((member) => !member.observer || member.name === name);
   const namesIn = (state) => relevant.filter((member) => member.state === state).map((member) => member.name);

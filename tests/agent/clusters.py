@@ -1,6 +1,7 @@
 """Clusters of agent processes that tests can restart safely on a busy host."""
 
 from contextlib import contextmanager
+from unittest.mock import patch
 
 from coterie.cli.demo import cluster as demo_cluster
 from tests.ports import reserve_port
@@ -39,3 +40,30 @@ def ready_agents(names):
         yield cluster.agents
     finally:
         cluster.close(keep_logs=False)
+
+
+@contextmanager
+def agents_with_options(names, *options):
+    """Yield agents like `ready_agents`, and start each with the command-line `options`."""
+    spawn_agent = demo_cluster.spawn_agent
+    with (
+        patch.object(demo_cluster, "spawn_agent", lambda *usual: spawn_agent(*usual, *options)),
+        ready_agents(names) as agents,
+    ):
+        yield agents
+
+
+def partition(side, other_side):
+    """Cut `side` off from `other_side`, and wait until each has declared the other failed."""
+    pairs = (side, other_side), (other_side, side)
+    for agents, others in pairs:
+        for agent in agents:
+            demo_cluster.block(agent, others)
+    until(
+        lambda: all(
+            agent.view().states[other.name] == "failed"
+            for agents, others in pairs
+            for agent in agents
+            for other in others
+        )
+    )

@@ -8,8 +8,10 @@ import pytest
 import trio
 
 from coterie.agent.client import Client
+from coterie.cli.demo.cluster import block
 from coterie.node import Config
 from coterie.node.node import Node
+from tests.agent.clusters import ready_agents
 from tests.agent.dashboard.browser import needs_browser
 from tests.agent.diagnosis.lossy_cluster import kill_with_shards, lossy_cluster, start
 from tests.agent.http.served import served
@@ -152,6 +154,45 @@ def test_dashboard_reports_lost_data_until_it_is_dismissed(chromium, console_err
         tab.wait_for_text("All 3 members are alive and have all data", "h1")
         assert tab.text(".notice") == ""
         tab.close()
+    assert console_errors == []
+
+
+def has_green_convergence(tab):
+    """Return whether a square or a bar of the convergence panel has the light theme's green."""
+    return tab.value("""[...document.querySelectorAll(".convergence :is(i, rect)")]
+        .map((element) => getComputedStyle(element))
+        .some(({ backgroundColor, fill }) => [backgroundColor, fill].includes("rgb(45, 138, 110)"))
+    """)
+
+
+def test_minority_shows_no_green_convergence(chromium, console_errors):
+    with ready_agents(["web-1", "web-2", "web-3"]) as (first, *others):
+        tab = chromium.open(first.http)
+        tab.wait_for_text("All 3 running members have all data", ".convergence")
+        assert has_green_convergence(tab)
+        block(first, others)
+        tab.wait_for_text("web-1 is in a minority: it sees 1 of 3 expected members", "h1")
+        assert "cannot compare its data with web-2 and web-3" in tab.text(".convergence")
+        assert "quorum: minority" in tab.text(".facts")
+        assert not has_green_convergence(tab)
+        block(first, [])
+        tab.wait_for_text("All 3 running members have all data", ".convergence")
+        assert has_green_convergence(tab)
+        tab.close()
+    assert console_errors == []
+
+
+async def test_minority_of_members_that_never_joined_is_shown(chromium, console_errors):
+    async with served(expected=3) as address:
+
+        def check():
+            tab = chromium.open(f"http://{address}")
+            tab.wait_for_text("agent is in a minority", "h1")
+            assert "cannot compare its data with the others" in tab.text(".convergence")
+            assert not has_green_convergence(tab)
+            tab.close()
+
+        await trio.to_thread.run_sync(check)
     assert console_errors == []
 
 

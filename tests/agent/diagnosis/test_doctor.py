@@ -31,6 +31,11 @@ from tests.waiting import eventually
 
 SECOND = 1_000_000_000
 
+MINORITY = (
+    "this agent sees {} of {} expected members, so it is in a minority and may be cut off by a"
+    " network partition"
+)
+
 
 @pytest.fixture(autouse=True)
 def relaxed_thresholds(monkeypatch):
@@ -244,10 +249,29 @@ async def test_slow_disk_full_disk_and_low_file_limit_are_reported(tmp_path, mon
 async def test_recovered_majority_is_not_reported(monkeypatch):
     """Ignore a stale quorum state, which lags the member count by five seconds."""
     async with Node(config("one")) as one:
-        for present, expected in ((3, []), (1, ["this agent sees 1 of 3 expected members"])):
+        for present, expected in ((3, []), (1, [MINORITY.format(1, 3)])):
             view = QuorumView("minority", present, 3, ("two", "three")[: 3 - present])
             monkeypatch.setattr(Node, "quorum", property(lambda _, view=view: view))
             assert await findings_of(one, "members") == expected
+
+
+async def test_minority_is_reported_before_the_others_are_declared_failed():
+    async with (
+        Node(config("one", fault_injection=True, profile="wan")) as one,
+        Node(config("two", join=[str(one.address)], profile="wan")) as two,
+    ):
+        await one.sync(acks=2, timeout=20)
+        one.block([two.address])
+        assert MINORITY.format(1, 2) in await findings_of(one, "members")
+        assert one.quorum.present == 2
+        one.block([])
+
+
+async def test_majority_is_advised_to_force_all_failed_members_to_leave(monkeypatch):
+    monkeypatch.setattr("coterie.gossip.roster.Roster.failed", lambda _: ["two", "three"])
+    async with Node(config("one")) as one:
+        (finding,) = [f for f in (await examine(one))["findings"] if f["check"] == "members"]
+    assert finding["remedy"].endswith("run `coterie force-leave --all-failed`")
 
 
 async def test_logged_warning_is_reported_with_its_age():

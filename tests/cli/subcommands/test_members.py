@@ -93,8 +93,8 @@ def test_all_failed_works_on_an_agent_that_started_after_the_failures(capsys: Ou
         late.start(join=[a.gossip])
         until(late.is_ready)
         until(lambda: not main(["wait", "--for", "ready", "--agent", late.http]))
-        command = f"coterie force-leave --all-failed --agent {late.http}"
-        remedy = f"restart the failed members, or run `{command}`"
+        # Two of four members are no majority, so the doctor does not suggest the command.
+        remedy = "reconnect or restart the missing members"
         assert f"failed: b, c; try: {remedy}" in run_text(capsys, late, "doctor")[1]
         assert run_text(capsys, late, "force-leave", "--all-failed") == (
             0,

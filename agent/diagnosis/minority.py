@@ -1,0 +1,25 @@
+"""Tells the doctor and the dashboard whether a member is in a minority."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from coterie.gossip import QuorumView
+from coterie.node import Node, internal_api
+
+
+def find_minority(node: Node, unresponsive: Iterable[str]) -> QuorumView | None:
+    """Return the view of `node` if it reaches at most half of the expected members, or else None.
+
+    `Node.quorum` is too slow for an operator: an isolated member takes many seconds to declare the
+    others failed, and the state of the view lags even further. This function therefore uses the
+    current counts, and treats the members in `unresponsive` as missing.
+    """
+    quorum, roster = node.quorum, internal_api.peer(node).roster
+    silent = {*unresponsive} & {*roster.running_full_members()}
+    present = quorum.present - roster.count_acks("majority", silent).received
+    # An observer that is alone expects no members.
+    if 2 * present > quorum.expected or not quorum.expected:
+        return None
+    missing = tuple(sorted({*quorum.missing, *silent}))
+    return QuorumView("minority", present, quorum.expected, missing)
