@@ -37,7 +37,7 @@ def run(args: argparse.Namespace) -> int:
     saved = selected_run(args)
     with planted(saved.canary):
         outcome = run_plan(saved.plan, keep=True)
-    command = f"coterie sim replay {source_arguments(args, saved.canary)}"
+    command = f"coterie sim replay {source_arguments(args)}"
     show = show_json if args.output == "json" else show_text
     show(saved, outcome, command, args.story)
     return 1 if outcome.violations else 0

@@ -10,7 +10,6 @@ from __future__ import annotations
 import argparse
 import re
 import sys
-from functools import partial
 from pathlib import Path
 from time import perf_counter
 from typing import Any
@@ -22,7 +21,7 @@ from coterie.sim.cli.sources import add_source, selected_run
 from coterie.sim.errors import SimError
 from coterie.sim.plans.runner import run_plan
 from coterie.sim.plans.saved_plans import SAVED_PLANS_DIR, SavedPlan, to_toml
-from coterie.sim.search.shrink import BUDGET_SECONDS, Shrinker, find_failure
+from coterie.sim.search.shrink import BUDGET_SECONDS, Shrinker, find_failure, same_failure_test
 
 BAR_WIDTH_CHARS = 20
 
@@ -55,7 +54,7 @@ def run(args: argparse.Namespace) -> int:
             print(f"coterie: {subject} held: there is nothing to shrink", file=sys.stderr)
             return 1
         on_progress = ProgressBar().update if sys.stderr.isatty() else None
-        test = partial(find_failure, invariant=failure.invariant)
+        test = same_failure_test(saved.plan, failure)
         shrinker = Shrinker(saved.plan, failure, test, budget=args.budget, on_progress=on_progress)
         shrinker.shrink()
         if on_progress is not None:

@@ -7,17 +7,21 @@ from __future__ import annotations
 
 import argparse
 import re
+import shlex
+import sys
+from dataclasses import replace
 from pathlib import Path
 
+from coterie.sim.errors import SimError
 from coterie.sim.plans.saved_plans import SavedPlan, load
 from coterie.sim.search.swarm import generate_plan
 
 
 def add_source(parser: argparse.ArgumentParser) -> None:
     """Add the arguments that name one run."""
-    selection = parser.add_mutually_exclusive_group(required=True)
-    selection.add_argument("file", nargs="?", metavar="FILE", help="a saved plan, JSON or TOML")
-    selection.add_argument("--seed", type=int, metavar="K", help="use the sweep plan for seed K")
+    parser.add_argument("file", nargs="?", metavar="FILE", help="a saved plan, JSON or TOML")
+    help_text = "use the sweep plan for seed K, or run FILE with this seed"
+    parser.add_argument("--seed", type=int, metavar="K", help=help_text)
     add_canary(parser)
 
 
@@ -26,22 +30,38 @@ def add_canary(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--canary", default="", metavar="NAME", help="inject this known bug")
 
 
+def load_with_warnings(file: str) -> SavedPlan:
+    """Read a plan file, and print a warning for each part of the plan that has no effect."""
+    saved = load(Path(file))
+    for warning in saved.plan.warnings():
+        print(f"coterie: warning: {file}: {warning}", file=sys.stderr)
+    return saved
+
+
 def selected_run(args: argparse.Namespace) -> SavedPlan:
-    """Return the run selected by `args`. `--canary` overrides the canary in the file."""
-    saved = load(Path(args.file)) if args.seed is None else SavedPlan(generate_plan(args.seed))
+    """Return the run selected by `args`. `--seed` and `--canary` override the file."""
+    if args.file is not None:
+        saved = load_with_warnings(args.file)
+    elif args.seed is not None:
+        saved = SavedPlan(generate_plan(args.seed))
+    else:
+        raise SimError("a plan file or --seed is required")
+    # The recorded result does not apply to a run with another seed or another canary.
+    if args.seed not in (None, saved.plan.seed):
+        saved = SavedPlan(replace(saved.plan, seed=args.seed), canary=saved.canary)
     if not args.canary or args.canary == saved.canary:
         return saved
-    # The recorded result does not apply to a run with another canary.
     return SavedPlan(saved.plan, canary=args.canary)
 
 
 def load_seed_or_file(argument: str) -> SavedPlan:
     """Return the run for `argument`, which is a seed if numeric and a file name otherwise."""
     is_seed = re.fullmatch(r"-?\d+", argument)
-    return SavedPlan(generate_plan(int(argument))) if is_seed else load(Path(argument))
+    return SavedPlan(generate_plan(int(argument))) if is_seed else load_with_warnings(argument)
 
 
-def source_arguments(args: argparse.Namespace, canary: str) -> str:
+def source_arguments(args: argparse.Namespace) -> str:
     """Return the command-line arguments that select the same run."""
-    selection = args.file if args.seed is None else f"--seed {args.seed}"
-    return f"{selection} --canary {canary}" if canary and args.seed is not None else str(selection)
+    arguments = [] if args.file is None else [args.file]
+    arguments += [] if args.seed is None else ["--seed", str(args.seed)]
+    return shlex.join([*arguments, *(["--canary", args.canary] if args.canary else [])])

@@ -1,4 +1,4 @@
-"""`coterie sim sweep`: runs random plans in parallel until one violates an invariant.
+"""`coterie sim sweep`: runs random plans, or one plan with many seeds, in parallel until one fails.
 
 Exit codes: 0 if every invariant held, 1 on a violation (after the last seed with `--keep-going`) or
 if a worker process died, 2 for invalid arguments, 3 if the Dask cluster is unreachable. Ctrl-C
@@ -12,10 +12,12 @@ import argparse
 import json
 import os
 import re
+import shlex
 import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
+from hashlib import sha256
 from math import inf
 from pathlib import Path
 from textwrap import fill
@@ -23,10 +25,11 @@ from time import perf_counter
 from typing import Any, TextIO
 
 from coterie.sim.cli.run import REFRESH_SECONDS, write_status
+from coterie.sim.cli.sources import load_with_warnings
 from coterie.sim.errors import SimError, format_violation
 from coterie.sim.invariants.catalog import INVARIANT_DESCRIPTIONS
 from coterie.sim.plans.plan import VERSION
-from coterie.sim.plans.saved_plans import MAX_FILE_BYTES
+from coterie.sim.plans.saved_plans import MAX_FILE_BYTES, SavedPlan
 from coterie.sim.search.coverage import missing_marks
 from coterie.sim.search.sweep import (
     Row,
@@ -47,12 +50,12 @@ MAX_SWEEP_SEEDS = 100_000_000
 ROW_PREFIX = b'{"version": '
 """The prefix of every line in a results file."""
 
-REPLAY_COMMAND = "coterie sim replay --seed"
-
 
 def add(subparsers: Any) -> None:
     """Register the `sweep` subcommand."""
-    parser = subparsers.add_parser("sweep", help="run random plans until an invariant fails")
+    parser = subparsers.add_parser("sweep", help="run random plans, or one plan, with many seeds")
+    help_text = "a plan in TOML or JSON to run with each seed, instead of random plans"
+    parser.add_argument("file", nargs="?", metavar="PLAN", help=help_text)
     parser.add_argument("--seeds", required=True, metavar="A:B", help="the seeds from A to B - 1")
     help_text = "processes (default: one per core)"
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help=help_text)
@@ -73,16 +76,19 @@ def run(args: argparse.Namespace) -> int:
     """Run the sweep and report violations."""
     try:
         seeds = parse_seeds(args)
-        sweep = Sweep(args.keep_going, args.wall_seconds)
+        saved = None if args.file is None else load_with_warnings(args.file)
+        sweep = Sweep(args.keep_going, args.wall_seconds, args.file, saved)
         if args.out and args.resume:
             sweep.resume(Path(args.out))
         remaining = [seed for seed in seeds if seed not in sweep.finished_seeds]
         batches = split_into_batches(remaining, args.jobs)
         with open_results(args) as out:
             if args.dask is not None:
-                source = run_on_dask(batches, args.dask, args.jobs, keep_going=args.keep_going)
+                source = run_on_dask(
+                    batches, args.dask, args.jobs, keep_going=args.keep_going, saved=saved
+                )
             else:
-                source = run_locally(batches, args.jobs, keep_going=args.keep_going)
+                source = run_locally(batches, args.jobs, keep_going=args.keep_going, saved=saved)
             sweep.collect(source, out, len(remaining), tty=sys.stderr.isatty())
     except UnreachableError as error:
         hint = "pass its scheduler's address, tcp://HOST:8786"
@@ -136,7 +142,17 @@ def open_results(args: argparse.Namespace) -> TextIO:
 class Sweep:
     """The accumulated results of a sweep."""
 
-    def __init__(self, keep_going: bool, max_wall_seconds: float = inf) -> None:
+    def __init__(
+        self,
+        keep_going: bool,
+        max_wall_seconds: float = inf,
+        file: str | None = None,
+        saved: SavedPlan | None = None,
+    ) -> None:
+        self.file = file
+        """The plan file from which `saved` was read, or None for a sweep of random plans."""
+        # Each row identifies its plan, so that `--resume` cannot skip the seeds of another plan.
+        self._plan_hash = saved and sha256(json.dumps(saved.to_data()).encode()).hexdigest()[:16]
         self.keep_going = keep_going
         self.max_wall_seconds = max_wall_seconds
         self.finished_seeds: set[int] = set()
@@ -172,6 +188,8 @@ class Sweep:
                 raise SimError(f"{path}: line {number} is not from a sweep") from None
             if version != VERSION:
                 raise SimError(f"{path}: line {number} is of version {version}, this is {VERSION}")
+            if row.get("plan") != self._plan_hash:
+                raise SimError(f"{path}: line {number} is from a sweep of another plan")
             self.add_row(row)
         if not line.endswith(b"\n"):
             with path.open("ab") as file:
@@ -186,7 +204,8 @@ class Sweep:
         self.virtual_seconds += row.get("virtual_seconds", 0.0)
         self._messages += row.get("messages", 0)
         if row["verdict"] != "held":
-            self.failures.append(row)
+            file = "" if self.file is None else f" {shlex.quote(self.file)}"
+            self.failures.append(row | {"replay": f"coterie sim replay{file} --seed {row['seed']}"})
 
     def collect(self, source: RowBatches, out: TextIO, total: int, *, tty: bool) -> None:
         """Collect results until the sweep completes, a seed fails or time runs out."""
@@ -198,7 +217,8 @@ class Sweep:
                     for row in rows:
                         self.add_row(row)
                         self._completed += 1
-                        out.write(json.dumps(row) + "\n")
+                        plan = {"plan": self._plan_hash} if self._plan_hash else {}
+                        out.write(json.dumps(row | plan) + "\n")
                     out.flush()
                     timed_out = perf_counter() - started_at > self.max_wall_seconds
                     if timed_out or (self.failures and not self.keep_going):
@@ -263,8 +283,7 @@ def is_truncated(line: bytes) -> bool:
 def format_failure(row: Row) -> str:
     """Format a failed seed and its replay command on one line."""
     where = f" on {row['node']} at {row['time']:.3f} s" if "node" in row else ""
-    replay = f"{REPLAY_COMMAND} {row['seed']}"
-    return format_violation(row["invariant"], row["words"], row["detail"], where, replay)
+    return format_violation(row["invariant"], row["words"], row["detail"], where, row["replay"])
 
 
 def show_text(sweep: Sweep) -> None:
@@ -278,6 +297,9 @@ def show_text(sweep: Sweep) -> None:
         f"{result['virtual_seconds'] / 3600:,.1f} virtual hours, {result['messages']:,} datagrams "
         f"in {result['wall_seconds']:,.1f} s, {result['seeds_per_second']:,.1f} seeds a second"
     )
+    # Coverage measures the generator of random plans, and says nothing about a single plan.
+    if sweep.file is not None:
+        return
     counts = {
         key: [f"{name} {count:,}" for name, count in result[key].items() if count]
         for key in ("checks", "exemptions", "marks")

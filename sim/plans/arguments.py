@@ -27,6 +27,7 @@ from coterie.sim.environment.event_queue import check_finite, nanoseconds
 from coterie.sim.environment.faults import Faults
 from coterie.sim.errors import SimError
 from coterie.sim.partitions import SHAPES
+from coterie.sim.value_paths import TYPES_BY_NAME
 
 MILLISECOND = 1_000_000
 
@@ -232,6 +233,7 @@ RepeatCount = Annotated[int, _integer_between(1, MAX_EVENTS_PER_STEP)]
 PaddingSize = Annotated[int, _integer_between(1, MAX_PADDING_CHARS)]
 ShapeName = Annotated[str, _one_of(SHAPES, "shape")]
 AddressMode = Annotated[str, _one_of(("configured", "guessed", "dual", "translated"), "address")]
+TypeName = Annotated[str, _one_of(TYPES_BY_NAME, "type")]
 LieName = Annotated[str, _one_of(LIES, "lie")]
 ShardedVerb = Annotated[str, _one_of(("put", "get", "list", "delete", "increment"), "verb")]
 

@@ -1,11 +1,12 @@
 """The liveness check: once a majority of the nodes is healed, those nodes must converge.
 
 At the end of a plan with `settle`, the seed selects a *core*, which is either a majority or all of
-the nodes, minus any expelled nodes. The links, disks, clocks and processes of the core are healed.
-The remaining nodes are cut off permanently, and applications stop writing. The core then has
-`settle` seconds to become ready and to agree on membership, secrets and data. Otherwise, the
-violation lists the remaining differences. The core gets `HOLDER_TIMEOUT_NS` more if none of its
-nodes is ready and one of them is waiting for the data of a node that was cut off.
+the nodes, minus any expelled nodes. With `heal_all`, all nodes are selected whatever the seed. The
+links, disks, clocks and processes of the core are healed. The remaining nodes are cut off
+permanently, and applications stop writing. The core then has `settle` seconds to become ready and
+to agree on membership, secrets and data. Otherwise, the violation lists the remaining differences.
+The core gets `HOLDER_TIMEOUT_NS` more if none of its nodes is ready and one of them is waiting for
+the data of a node that was cut off.
 
 Some documented states need an operator, such as a node that is configured with a removed secret. If
 the core does not converge, `settle` applies each such remedy and waits again. A converged core must
@@ -55,13 +56,13 @@ QUIET_PROBE_INTERVALS = 12
 MAX_REPORTED_PROBLEMS = 5
 
 
-def settle(sim: Simulation, seconds: float) -> list[str]:
+def settle(sim: Simulation, seconds: float, *, heal_all: bool = False) -> list[str]:
     """Heal a core, wait up to `seconds` for it to converge, and return the names of its nodes.
 
     Raises:
         InvariantViolation: The core did not converge in time, or violated another invariant.
     """
-    core = heal_core(sim)
+    core = heal_core(sim, heal_all=heal_all)
     if not core:
         return core  # Every selected node has been expelled.
     problem = wait_for_convergence(sim, core, seconds)
@@ -318,12 +319,12 @@ def describe_problems(sim: Simulation, core: Collection[str], seconds: float) ->
     return "; ".join([f"{seconds:g} s after {', '.join(core)} were healed", *problems])
 
 
-def heal_core(sim: Simulation) -> list[str]:
+def heal_core(sim: Simulation, *, heal_all: bool = False) -> list[str]:
     """Select and heal a core, cut off the remaining nodes, and return the names of the core."""
     random = stream(sim.seed, "core")
     names = [node.name for node in sim.nodes]
     size = random.choice([len(names), random.randint(len(names) // 2 + 1, len(names))])
-    core = set(random.sample(names, size)) - sim._driver.expelled
+    core = set(names if heal_all else random.sample(names, size)) - sim._driver.expelled
     sim.heal()
     for peer in current_peers(sim._driver.hosts):
         stop_garbling(peer)

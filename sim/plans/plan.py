@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
+from math import inf
 from typing import Any, Self
 
 from coterie.gossip import Timing
@@ -22,6 +23,9 @@ from coterie.sim.plans.timing_overrides import build_timing
 
 VERSION = 1
 """The version of the plan format. A plan with a different version would produce a different run."""
+
+END = inf
+"""The time of an expectation that is checked after `settle`. A file spells it `at = "end"`."""
 
 
 class PlanError(SimError):
@@ -58,11 +62,15 @@ class Plan:
     """The virtual seconds after the end of the plan in which the healed nodes must converge. Zero
     skips this check. See `liveness.py`.
     """
+    heal_all: bool = False
+    """Whether `settle` heals every node, instead of a majority that the seed selects."""
     steps: tuple[Step, ...] = ()
 
     def __post_init__(self) -> None:
         if type(self.seed) is not int:
             raise PlanError(f"seed must be an integer, got {self.seed!r}")
+        if type(self.heal_all) is not bool:
+            raise PlanError(f"heal_all must be true or false, got {self.heal_all!r}")
         try:
             names = {f"n{index}" for index in range(check_node_count(self.nodes))}
             nanoseconds(self.seconds, "seconds")
@@ -77,6 +85,22 @@ class Plan:
     def in_order(self) -> list[Step]:
         """Return the steps sorted by time. Simultaneous steps keep their order in the plan."""
         return sorted(self.steps, key=lambda step: step.at)
+
+    def warnings(self) -> list[str]:
+        """Describe the parts of the plan that are valid but have no effect."""
+        warnings = []
+        late = [(n, step) for n, step in enumerate(self.steps, 1) if self.seconds < step.at < END]
+        if late:
+            number, step = late[0]
+            others = f" and {len(late) - 1} more" if len(late) > 1 else ""
+            hint = ', or use at = "end"' if step.do == "expect" else ""
+            warnings.append(
+                f"step {number} (at {step.at}, {step.do}){others} will not run, because the plan "
+                f"ends at {self.seconds:g} s; try: increase seconds{hint}"
+            )
+        if self.heal_all and not self.settle:
+            warnings.append("heal_all has no effect without settle; try: add settle = 30")
+        return warnings
 
     def to_data(self) -> dict[str, Any]:
         """Return the plan as plain data, omitting settings that have their default values."""
@@ -96,7 +120,7 @@ class Plan:
             data["faults"] = faults
         if self.steps:
             data["steps"] = [
-                {"at": step.at, "do": step.do, **step.arguments} for step in self.steps
+                {"at": _spell_time(step), "do": step.do, **step.arguments} for step in self.steps
             ]
         return data
 
@@ -139,9 +163,12 @@ def check_table(data: Any, label: str, known: set[str]) -> None:
 
 def _check_step(number: int, step: Step, nodes: set[str]) -> None:
     """Raise a `PlanError` that includes the step's `number` if `step` is invalid."""
-    location = f"step {number} (at {step.at}, {step.do})"
+    location = f"step {number} (at {_spell_time(step)}, {step.do})"
     try:
-        nanoseconds(step.at, "at")
+        if step.at != END:
+            nanoseconds(step.at, "at")
+        elif step.do != "expect":
+            raise SimError("at must be a number of seconds; only expect can run at the end")
         if step.do not in ACTIONS:
             raise SimError(f"unknown action; expected one of {', '.join(ACTIONS)}")
         step.action().check(step.arguments, nodes)
@@ -152,4 +179,9 @@ def _check_step(number: int, step: Step, nodes: set[str]) -> None:
 def _parse_step(number: int, data: Any) -> Step:
     if type(data) is not dict or "at" not in data or type(data.get("do")) is not str:
         raise PlanError(f"step {number} must have a time (at) and an action (do), got {data!r}")
-    return Step(data["at"], data["do"], {k: v for k, v in data.items() if k not in {"at", "do"}})
+    at = END if data["at"] == "end" else data["at"]
+    return Step(at, data["do"], {k: v for k, v in data.items() if k not in {"at", "do"}})
+
+
+def _spell_time(step: Step) -> float | str:
+    return "end" if step.at == END else step.at

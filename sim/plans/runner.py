@@ -2,6 +2,7 @@
 
 A run starts the nodes, and performs the plan's steps. If the plan has a `settle` time, the runner
 then heals a majority of the nodes, the *core*, and checks its convergence and its throughput.
+The expectations with `at = "end"` are checked once the core has converged.
 """
 
 from __future__ import annotations
@@ -9,16 +10,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from time import perf_counter
 
 from coterie.sim.errors import InvariantViolation
-from coterie.sim.plans.actions import Category
+from coterie.sim.plans.actions import Category, write_target
 from coterie.sim.plans.clients import Client
 from coterie.sim.plans.crash import exceptions_as_violations
 from coterie.sim.plans.liveness import settle
-from coterie.sim.plans.plan import Plan, Step
+from coterie.sim.plans.plan import END, Plan, Step
 from coterie.sim.plans.read_your_writes import OwnWriteCheck
 from coterie.sim.plans.thresholds import OTHER_THRESHOLDS, RETIRED_THRESHOLDS, lowered_thresholds
 from coterie.sim.plans.throughput import check_throughput
@@ -108,7 +109,7 @@ def run_plan(
 
 def _start(sim: Simulation, plan: Plan, marks: Counter[str]) -> None:
     """Start the nodes and schedule the steps."""
-    steps = plan.in_order()
+    steps = [_with_type(step, plan) for step in plan.in_order() if step.at != END]
     # The nodes' settings, and the outcomes (`fate`) of their first datagrams, precede the start.
     initial_steps = [step for step in steps if step.do in ("fate", "configure") and not step.at]
     for step in initial_steps:
@@ -134,14 +135,35 @@ def _run(
             raise sim.found()[0]
         if progress is not None:
             progress(sim.now)
-    if not plan.settle:
+    if not plan.settle and not any(step.do == "expect" for step in plan.steps):
         return ()
     # A plan of zero seconds has not performed its steps yet.
     sim.run(0.0)
     sim.check()
-    core = settle(sim, plan.settle)
-    marks["settled"] += 1
+    core: Sequence[str] = ()
+    if plan.settle:
+        core = settle(sim, plan.settle, heal_all=plan.heal_all)
+        marks["settled"] += 1
+    for step in plan.steps:
+        if step.at == END:
+            _perform_step(_with_type(step, plan), marks, END, sim)
     return core
+
+
+def _with_type(step: Step, plan: Plan) -> Step:
+    """Give an expectation without a `type` the type with which `plan` writes the value, if any.
+
+    Without the type, a counter that has received no update yet would be absent instead of 0.
+    """
+    if step.do != "expect":
+        return step
+    location = step.arguments["name"], step.arguments.get("path", "")
+    writes = [other for other in plan.steps if other.action().category is Category.WRITE]
+    targets = [write_target(write.do, write.arguments) for write in writes]
+    kinds = sorted({target.kind for target in targets if (target.name, target.path) == location})
+    if len(kinds) != 1:
+        return step
+    return replace(step, arguments={"type": kinds[0], **step.arguments})
 
 
 def _perform_step(step: Step, marks: Counter[str], plan_end: float, sim: Simulation) -> None:

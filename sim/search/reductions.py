@@ -19,7 +19,7 @@ from coterie.sim.environment.faults import Faults
 from coterie.sim.errors import SimError
 from coterie.sim.plans.actions import ACTIONS, Category
 from coterie.sim.plans.arguments import FREE_TEXT_CHECKS
-from coterie.sim.plans.plan import Plan, Step
+from coterie.sim.plans.plan import END, Plan, Step
 
 Rename = Callable[[str], str | None]
 """Maps a node name to its new name, or to None if the node was removed."""
@@ -44,7 +44,8 @@ def _variant(plan: Plan, **values: Any) -> Iterator[Plan]:
 def truncated(plan: Plan, time: float) -> Iterator[Plan]:
     """Yield `plan` truncated after the failure at `time`."""
     end = min(plan.seconds, float(ceil(time)))
-    before = tuple(step for step in plan.in_order() if step.at <= time)
+    last = END if time >= plan.seconds else time
+    before = tuple(step for step in plan.in_order() if step.at <= time or step.at == last)
     settle = plan.settle if time > plan.seconds else 0.0
     yield from _variant(plan, seconds=end, steps=before, settle=settle)
 
@@ -134,7 +135,7 @@ def _shorter(plan: Plan) -> Iterator[Plan]:
     `plan.settle` is unchanged, because nodes that merely need longer to converge have not failed.
     """
     steps = tuple(plan.in_order())
-    times = [0.0, *(step.at for step in steps), plan.seconds]
+    times = [0.0, *(step.at for step in steps if step.at != END), plan.seconds]
     for position in range(1, len(times)):
         gap = times[position] - times[position - 1]
         for saving in (floor(gap), floor(gap - 1), floor(gap / 2)):
@@ -153,7 +154,7 @@ def _with_step(plan: Plan, position: int, step: Step) -> Iterator[Plan]:
 
 def _rounder(value: float) -> Iterator[float]:
     """Yield `value` rounded to integers, then to fewer digits. Yield nothing for an integer."""
-    if value != int(value):
+    if value != END and value != int(value):
         yield from dict.fromkeys((float(round(value)), float(floor(value)), float(ceil(value))))
         yield from (rounded for rounded in (round(value, 1), round(value, 2)) if rounded != value)
 

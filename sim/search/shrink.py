@@ -17,13 +17,16 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain
 from math import ceil
 from time import perf_counter
 from typing import TypeVar
 
 from coterie.sim.environment.faults import Faults
-from coterie.sim.plans.plan import Plan, Step
+from coterie.sim.plans.actions import Category
+from coterie.sim.plans.expectations import EXPECTED
+from coterie.sim.plans.plan import END, Plan, Step
 from coterie.sim.plans.runner import run_plan
 from coterie.sim.search import reductions
 from coterie.sim.search.packet_recording import record_packet_outcomes
@@ -46,6 +49,8 @@ class Failure:
     invariant: str
     time: float
     trace_hash: str
+    node: str = ""
+    detail: str = ""
 
 
 FailureTest = Callable[[Plan], Failure | None]
@@ -64,8 +69,58 @@ def find_failure(plan: Plan, invariant: str = "") -> Failure | None:
     outcome = run_plan(plan)
     for violation in outcome.violations:
         if invariant in {"", violation.invariant}:
-            return Failure(violation.invariant, violation.time, outcome.trace_hash)
+            return Failure(
+                violation.invariant,
+                violation.time,
+                outcome.trace_hash,
+                violation.node,
+                violation.detail,
+            )
     return None
+
+
+def same_failure_test(plan: Plan, failure: Failure) -> FailureTest:
+    """Return the test that accepts only the plans that fail as `plan` does.
+
+    Almost any plan fails an expectation: it only has to omit the writes, or read before they have
+    replicated. A candidate must therefore read the same wrong value, and keep the writes to that
+    value and the time that they have to replicate.
+    """
+    if failure.invariant != EXPECTED.name:
+        return partial(find_failure, invariant=failure.invariant)
+
+    def has_failed(step: Step) -> bool:
+        """Return whether the plan still fails if `step` is its only expectation."""
+        others = [other for other in plan.steps if other.do != "expect" or other is step]
+        return find_failure(replace(plan, steps=tuple(others))) == failure
+
+    failed = next(
+        step
+        for step in plan.in_order()
+        if step.do == "expect"
+        and step.arguments["node"] == failure.node
+        and failure.detail.startswith(step.arguments["name"])
+        and has_failed(step)
+    )
+    name = failed.arguments["name"]
+
+    def premises(candidate: Plan) -> object:
+        writes = [
+            step
+            for step in candidate.in_order()
+            if step.action().category in (Category.WRITE, Category.BATCH)
+            and step.arguments.get("name", name) == name
+            and step.at <= min(failure.time, plan.seconds)
+        ]
+        ending = candidate.seconds, candidate.settle, candidate.heal_all
+        return failed in candidate.steps, writes, ending if failed.at == END else None
+
+    def test(candidate: Plan) -> Failure | None:
+        found = find_failure(candidate) if premises(candidate) == premises(plan) else None
+        is_same = found is not None and (found.node, found.detail) == (failure.node, failure.detail)
+        return found if is_same else None
+
+    return test
 
 
 class Shrinker:

@@ -14,15 +14,18 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from itertools import islice
 from multiprocessing.synchronize import Event
 from time import perf_counter
 from typing import Any
 
+from coterie.sim.canaries import planted
 from coterie.sim.errors import SimError
 from coterie.sim.plans.crash import NO_CRASH
 from coterie.sim.plans.plan import VERSION
 from coterie.sim.plans.runner import run_plan
+from coterie.sim.plans.saved_plans import SavedPlan
 from coterie.sim.search.coverage import MarkCollector
 from coterie.sim.search.swarm import generate_plan
 
@@ -45,19 +48,20 @@ class UnreachableError(SimError):
     """No usable Dask cluster responded at the address."""
 
 
-def run_seed(seed: int) -> Row:
-    """Run the plan for `seed` and return the result. An exception counts as a failure.
+def run_seed(seed: int, saved: SavedPlan | None = None) -> Row:
+    """Run `saved`, or else a generated plan, with `seed`. An exception counts as a failure.
 
     The keys are a released format. `verdict` is "held", "broken" after a violation, or "crashed"
     after an exception. `words` describes the violated invariant, and `marks` counts the situations
     that the run has covered.
     """
-    plan = generate_plan(seed)
+    plan = generate_plan(seed) if saved is None else replace(saved.plan, seed=seed)
     collector = MarkCollector(plan)
     started_at = perf_counter()
     result: Row = {"version": VERSION, "seed": seed, "verdict": "held"}
     try:
-        outcome = run_plan(plan, after_boot=collector.begin)
+        with planted("" if saved is None else saved.canary):
+            outcome = run_plan(plan, after_boot=collector.begin)
         marks = collector.collect(outcome)
     except Exception as error:  # noqa: BLE001  # The row must identify the seed for any error.
         result |= {"verdict": "crashed", "invariant": NO_CRASH.name, "words": NO_CRASH.words}
@@ -79,13 +83,18 @@ def run_seed(seed: int) -> Row:
     }
 
 
-def run_batch(seeds: Sequence[int], keep_going: bool, is_stopped: Callable[[], bool]) -> list[Row]:
+def run_batch(
+    seeds: Sequence[int],
+    keep_going: bool,
+    is_stopped: Callable[[], bool],
+    saved: SavedPlan | None = None,
+) -> list[Row]:
     """Run `seeds` until the sweep is stopped or, unless `keep_going` is set, a seed fails."""
     rows: list[Row] = []
     for seed in seeds:
         if is_stopped():
             break
-        rows.append(run_seed(seed))
+        rows.append(run_seed(seed, saved))
         # Collect only between runs, because each run discards its entire heap.
         gc.collect()
         if rows[-1]["verdict"] != "held" and not keep_going:
@@ -113,8 +122,8 @@ def _init_worker(stop: Event) -> None:
     gc.freeze()
 
 
-def _run_local_batch(seeds: Sequence[int], keep_going: bool) -> list[Row]:
-    return run_batch(seeds, keep_going, lambda: _stop is not None and _stop.is_set())
+def _run_local_batch(seeds: Sequence[int], keep_going: bool, saved: SavedPlan | None) -> list[Row]:
+    return run_batch(seeds, keep_going, lambda: _stop is not None and _stop.is_set(), saved)
 
 
 @contextmanager
@@ -135,7 +144,9 @@ def _sigint_blocked() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
-def run_locally(work: Batches, jobs: int, *, keep_going: bool) -> RowBatches:
+def run_locally(
+    work: Batches, jobs: int, *, keep_going: bool, saved: SavedPlan | None = None
+) -> RowBatches:
     """Run the batches in local worker processes.
 
     Closing the generator stops each worker after its current seed. Ctrl-C does the same, but still
@@ -150,13 +161,13 @@ def run_locally(work: Batches, jobs: int, *, keep_going: bool) -> RowBatches:
         try:
             for seeds in islice(remaining, 2 * jobs):
                 with _sigint_blocked():
-                    running.add(pool.submit(_run_local_batch, seeds, keep_going))
+                    running.add(pool.submit(_run_local_batch, seeds, keep_going, saved))
             while running:
                 done, running = wait(running, return_when=FIRST_COMPLETED)
                 for future in done:
                     for seeds in islice(remaining, 1):
                         with _sigint_blocked():
-                            running.add(pool.submit(_run_local_batch, seeds, keep_going))
+                            running.add(pool.submit(_run_local_batch, seeds, keep_going, saved))
                     yield future.result()
         except KeyboardInterrupt:
             stop.set()
@@ -175,11 +186,13 @@ def run_locally(work: Batches, jobs: int, *, keep_going: bool) -> RowBatches:
 DASK_CONNECT_TIMEOUT_SECONDS = 10.0
 
 
-def _run_dask_batch(seeds: Sequence[int], keep_going: bool) -> list[Row]:
-    return run_batch(seeds, keep_going, lambda: False)
+def _run_dask_batch(seeds: Sequence[int], keep_going: bool, saved: SavedPlan | None) -> list[Row]:
+    return run_batch(seeds, keep_going, lambda: False, saved)
 
 
-def run_on_dask(work: Batches, address: str, jobs: int, *, keep_going: bool) -> RowBatches:
+def run_on_dask(
+    work: Batches, address: str, jobs: int, *, keep_going: bool, saved: SavedPlan | None = None
+) -> RowBatches:
     """Run the batches on a Dask cluster. The address `local` starts `jobs` local processes.
 
     Raises:
@@ -192,7 +205,9 @@ def run_on_dask(work: Batches, address: str, jobs: int, *, keep_going: bool) -> 
     with ExitStack() as stack:
         client = _connect(stack, address, jobs)
         try:
-            futures = client.map(_run_dask_batch, list(work), keep_going=keep_going, pure=False)
+            futures = client.map(
+                _run_dask_batch, list(work), keep_going=keep_going, saved=saved, pure=False
+            )
             for future in as_completed(futures, loop=client.loop):
                 yield future.result()
         except (OSError, ImportError, CancelledError, KilledWorker) as error:

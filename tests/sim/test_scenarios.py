@@ -9,6 +9,7 @@ import pytest
 
 from coterie.gossip import MemberFailed
 from coterie.sim import Simulation
+from coterie.sim.plans.plan import END
 from coterie.sim.plans.runner import run_plan
 from coterie.sim.plans.saved_plans import load
 
@@ -19,7 +20,10 @@ LONG = {"back-after-a-day", "flapping-member", "thundering-join"}
 
 def run_scenario(name: str) -> Simulation:
     """Run a scenario, wait for convergence without forced healing, and check the invariants."""
-    outcome = run_plan(replace(load(SCENARIO_DIR / f"{name}.toml").plan, settle=0.0))
+    plan = load(SCENARIO_DIR / f"{name}.toml").plan
+    # The expectations at the end rely on `settle`.
+    steps = tuple(step for step in plan.steps if step.at != END)
+    outcome = run_plan(replace(plan, settle=0.0, steps=steps))
     assert outcome.violations == ()
     assert all(not mark.endswith("(nothing to do)") for mark in outcome.marks)
     sim = outcome.simulation

@@ -68,6 +68,7 @@ VALID_STEPS: list[tuple[str, dict[str, Any]]] = [
     ("invalidate", {"node": "n0", "key": "page"}),
     ("drop", {"node": "n0", "name": "ledger"}),
     ("increment", {"node": "n0", "name": "c", "amount": 3}),
+    ("expect", {"node": "n0", "name": "c", "value": 3}),
     ("decrement", {"node": "n0", "name": "c", "amount": 1}),
     ("add", {"node": "n0", "name": "s", "element": "x"}),
     ("discard", {"node": "n0", "name": "s", "element": "x"}),
