@@ -39,11 +39,12 @@ A4. A *split* is a pause or outage above `MAX_BRIEF_FAULT_SECONDS`, or a time wi
     and a sharded write or `acks="all"` promises only one copy.
 A5. A member that becomes ready during a split may lack any data until the aftermath is over
     (DATA-9). If it has no stored data, it makes no sharded calls until then (SHARD-14). Its deletes
-    may lose to concurrent puts of a member that it believes to have left (DATA-25).
+    may lose to concurrent puts of a member that it believes to have left, and its puts may outlast
+    the concurrent deletes of the members that believe the same of it (DATA-25).
     Such a member erases nothing, and restores and sharded increments do not start in a split.
 A6. Near a fault, a leave or a start need not restore the second replica, and a leaver need not pass
     on its lanes and rights. A sharded write may take `replication_lag` to reach a second host or
-    zone.
+    zone. After `MAX_HANDOFF_SECONDS` in a split, a leaver may keep its data on its disk (DATA-2).
 A7. A read may see an expiry `EXPIRY_TOLERANCE_SECONDS` early or late. A lease is not changed from
     that long before its deadline until `EXPIRY_PRECISION_SECONDS` after it. Of two writes within
     `TIMESTAMP_TOLERANCE_SECONDS`, either may win.
@@ -54,8 +55,9 @@ A11. A member counts toward the copies that other members promise from `DISCOVER
     has become ready, not counting faults. A saved session must reach all of those members only if
     the saving member is ready, and no fault is near.
 A12. Near a fault, a node may start without the data after `SEED_WAIT_SECONDS`, but is not ready.
-A13. If a deadline is set and passes during a split, a member may still read its own earlier writes
-    to the name (DATA-50). It does not change that lease until the aftermath is over.
+A13. If a deadline is set and passes during a split, or passes before a member is ready, that member
+    may still read its own earlier writes to the name (DATA-50). This lasts for `AFTERMATH_SECONDS`
+    longer, and the member does not change that lease meanwhile.
 A14. Of overlapping sharded increments, some may be lost near a start, a stop or a fault (SHARD-2).
 A15. A recycled process may keep expired data for `FREEING_SECONDS` after it is ready, and for
     longer near a fault that strikes meanwhile. It may keep expired names after any fault, and
@@ -98,6 +100,8 @@ QUOTA_EMBARGO_SECONDS = 3.1
 
 MAX_START_SECONDS = 11.0
 """The default of the setting `ready_timeout`, plus the wait for a counter lane."""
+
+MAX_HANDOFF_SECONDS = 25.0
 
 MAX_LEAVE_SECONDS = 30.0
 """The default grace period of Kubernetes."""

@@ -21,6 +21,7 @@ from coterie.gossip.persistence import SHARD_PREFIX, Persistence
 from coterie.gossip.sharding.names import map_prefix
 from coterie.gossip.sharding.replicas import ShardReplicas
 from coterie.gossip.sharding.shard_numbers import shard_of
+from tests.deployments.allowances import MAX_HANDOFF_SECONDS
 from tests.deployments.ledger import Write
 from tests.deployments.simulated_fleet import SimulatedProcess as Process
 from tests.deployments.timeline import Timeline
@@ -99,7 +100,9 @@ class Promises:
             writes = [*writes, Write(leaver, "final writes", began, current_time(), dots=dots)]
         if not self._saved(leaver).covers(_dots(writes)):
             self._fail(f"{leaver} has left without committing its data")
-        if not timeline.ready_since(began):
+        has_given_up = current_time() - began >= MAX_HANDOFF_SECONDS
+        may_keep = has_given_up and timeline.setup.is_durable and timeline.has_split_since(began)
+        if may_keep or not timeline.ready_since(began):
             return
         staying = [each for each in timeline.members_since(began) if each.stopped_at > began]
         contexts = [*map(self._saved, staying)]

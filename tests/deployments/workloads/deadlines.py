@@ -8,7 +8,7 @@ from typing import NamedTuple
 import trio
 from trio import current_time
 
-from tests.deployments.allowances import MAX_HIDING_SECONDS
+from tests.deployments.allowances import AFTERMATH_SECONDS, MAX_HIDING_SECONDS
 from tests.deployments.fleet import Process
 from tests.deployments.ledger import Write
 from tests.deployments.workloads.base import Workload
@@ -130,7 +130,10 @@ class Leases(Workload):
         return (
             deadline is not None
             and deadline.writer is not process
-            and self._timeline.start_of_split(now) <= deadline.ended
+            and (
+                self._timeline.start_of_split(now) <= deadline.ended
+                or process.ready_at > max(deadline.earliest_expiry, now - AFTERMATH_SECONDS)
+            )
             and now >= deadline.earliest_expiry
             and any(state.change.writer is process for state in states)
         )

@@ -63,9 +63,14 @@ class Maps(Workload):
 
     def write(self, process: Process, key: str, value, ttl: float | None = None) -> None:
         write = self._ledger.write(process, _put, key, value, ttl, ttl=ttl)
-        if value is None and self._timeline.is_stranded(process, write.began):
-            seen = context_of(process)
-            write.may_lose_to = [put for put in self._writes[key] if not put.is_in(seen)]
+        if value is None and self._timeline.has_split_since(write.began):
+            seen, is_stranded = context_of(process), self._timeline.is_stranded
+            write.may_lose_to = [
+                put
+                for put in self._writes[key]
+                if not put.is_in(seen)
+                and any(is_stranded(each, write.began) for each in (process, put.writer))
+            ]
         if write.dots:
             self._writes[key].append(write)
 
