@@ -151,7 +151,12 @@ class Store(TrackingKernel):
         A name that was created concurrently with two types is yielded twice. The node's internal
         names are omitted.
         """
-        for encoded_name, path in sections(self.key_index, b"", escape(encode_key(prefix))):
+        start = escape(encode_key(prefix))
+        # The index lacks a name if all of its visible writes have yet to be revealed.
+        for pending in [key for key, hidden in self.hidden.names.items() if hidden.pending]:
+            if pending.startswith(start) and pending in self.timed_names:
+                self.before_access(self.timed_names[pending])
+        for encoded_name, path in sections(self.key_index, b"", start):
             name = str(decode_key(encoded_name))
             if path[:-1] in self.timed_names:
                 self.before_access(name)
