@@ -68,6 +68,10 @@ class LeaveProgress:
     def is_finished(self) -> bool:
         """Return whether every remaining replica is to be retained, and is on all its holders."""
         to_retain = self._placement.dependent_on_self()
+        # A member that has just become ready can take these replicas, but its status may be late.
+        others = {member.name for member in self._membership.full_others()}
+        if to_retain and not others.issubset(self._placement.running):
+            return False
         return all(
             has_shard(to_retain, shard_id) and self.is_on_all_holders(shard_id)
             for shard_id in self._replicas.by_shard
