@@ -19,11 +19,12 @@ import trio
 
 from coterie.node.errors import leaf_exceptions
 from coterie.sim.app import run
+from coterie.sim.app.pauses import current_process
 from coterie.sim.app.runner import current_run
 from tests.deployments.clients import Clients
 from tests.deployments.operations import Operator
 from tests.deployments.setups import Setup
-from tests.deployments.simulated_fleet import SimulatedFleet, current_process
+from tests.deployments.simulated_fleet import SimulatedFleet
 from tests.deployments.thresholds import draw_thresholds
 from tests.deployments.timeline import STEP_MARK, Timeline
 

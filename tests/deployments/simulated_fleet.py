@@ -5,14 +5,12 @@ from __future__ import annotations
 import socket
 from base64 import b64encode
 from collections.abc import Callable
-from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
 
 import trio
-from trio._core._run import GLOBAL_RUN_CONTEXT
 
 from coterie.gossip import Address
 from coterie.node import Config, Node
@@ -22,6 +20,7 @@ from coterie.node.system import install_system_factory
 from coterie.sim import Faults
 from coterie.sim.app import CrashedError
 from coterie.sim.app.network import Wire
+from coterie.sim.app.pauses import current_process
 from coterie.sim.app.runner import SimulatedResolver, current_run, now
 from coterie.sim.app.system import AppHost
 from coterie.sim.environment.random_streams import derive_bytes
@@ -37,9 +36,6 @@ from tests.deployments.setups import (
 from tests.deployments.thresholds import HORIZON_EVENTS
 
 SERVICE_NAME = "members.service"
-
-current_process: ContextVar[Process | None] = ContextVar("current_process", default=None)
-"""The process to which the running task belongs."""
 
 
 @dataclass(eq=False, kw_only=True, repr=False)
@@ -152,13 +148,14 @@ class SimulatedFleet(Fleet):
 
     async def pause(self, processes: list[Process], seconds: float) -> None:
         """Run no task of `processes` for `seconds`, as after `SIGSTOP`. Datagrams queue up."""
-        pause = _Pause(processes)
-        trio.lowlevel.add_instrument(pause)
+        pauses = current_run().pauses
+        for process in processes:
+            pauses.pause(process)
         try:
             await trio.sleep(seconds)
         finally:
-            trio.lowlevel.remove_instrument(pause)
-            GLOBAL_RUN_CONTEXT.runner.runq.extend(pause.tasks)
+            for process in processes:
+                pauses.resume(process)
 
     # The network.
 
@@ -186,19 +183,6 @@ class SimulatedFleet(Fleet):
         blocked = dict.fromkeys(sorted(inside), outside) | dict.fromkeys(sorted(outside), inside)
         network.cut(name, blocked, now(), 0, refuses=False)
         return lambda: network.cuts.pop(name)
-
-
-class _Pause(trio.abc.Instrument):
-    """Takes the tasks of some processes out of trio's run queue as soon as they enter it."""
-
-    def __init__(self, processes: list[Process]) -> None:
-        self._processes = processes
-        self.tasks: list[trio.lowlevel.Task] = []
-
-    def task_scheduled(self, task: trio.lowlevel.Task) -> None:
-        if task.context.get(current_process) in self._processes:
-            GLOBAL_RUN_CONTEXT.runner.runq.remove(task)
-            self.tasks.append(task)
 
 
 class ServiceResolver(SimulatedResolver):
