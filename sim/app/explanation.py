@@ -125,7 +125,9 @@ def _subject(records: tuple[Record, ...], nodes: int) -> str:
     if len(records) == nodes * (nodes - 1):
         return "every "
     common = [n for n in range(nodes) if all(n in (r.node, r.peer) for r in records)]
-    return f"each of {len(records)} links{''.join(f' of n{n}' for n in common[:1])}: "
+    if common and len(records) == 2 * (nodes - 1):
+        return f"from and to n{common[0]}, every "
+    return f"{len(records)} links: each "
 
 
 # Writes.

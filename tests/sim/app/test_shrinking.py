@@ -171,10 +171,10 @@ def test_flaky(simulated_cluster):
 MISTAKES = (Path(__file__).parent / "mistakes.py").read_text()
 EVIDENCE = {
     "points": r"points\['\w+'\] = \d+ +<- LOST to the concurrent write",
-    "seats": r"seats -= 1 \(now reads 0\)[\s\S]*seats -= 1 \(now reads",
+    "seats": r"seats -= 1 \(now reads 0\)[\s\S]*seats: -\d+ on",
     "orders": r"orders\['order-\w+'\] = 'paid' +<- DESTROYED by the crash",
     "invoices": r"\* n\d (is )?paused[\s\S]*becomes the leader of 'billing'",
-    "connections": r"connections \+= 1[\s\S]*\* n\d crash",
+    "connections": r"had added \d+ more than it had subtracted when it crashed",
     "usernames": r"users\['\w+'\] = 'n\d' +<- LOST to the concurrent write",
 }
 
