@@ -1,14 +1,15 @@
 """Applies the schedule of one `random_faults` block to a simulated cluster.
 
 Each fault is a task that starts the fault, waits, and ends it. The end of the block cuts all waits
-short. A fault is skipped if its node is not running, or is the only running node of several.
+short. A fault is skipped if its node is not running, or is the only running node of several. The
+end of a fault does not undo what the scenario has done meanwhile.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
 from itertools import permutations, product
 from typing import Protocol
 
@@ -28,6 +29,9 @@ MAX_WAIT_FOR_WRITE_SECONDS = 5.0
 """How long a crash waits for the next write of its node."""
 
 CATCH_UP_POLL_SECONDS = 0.25
+
+EXCLUSIVE_KINDS = ("loss", "clock", "lost_disk")
+"""The kinds of which only one fault is active at a time."""
 
 
 class _Cluster(Protocol):
@@ -49,20 +53,27 @@ class _Cluster(Protocol):
 
 
 class FaultInjector:
-    """Runs `faults`, whose times count from now, until `end` is called."""
+    """Runs `faults`, whose times count from now, until `end` is called.
+
+    Args:
+        in_use: The names of the nodes that a fault has stopped or paused, and the kinds of fault
+            that must not overlap. The blocks of a cluster share this set, because they may nest.
+    """
 
     def __init__(
-        self, cluster: _Cluster, hosts: Mapping[str, AppHost], faults: Iterable[Fault]
+        self,
+        cluster: _Cluster,
+        hosts: Mapping[str, AppHost],
+        faults: Iterable[Fault],
+        in_use: set[str],
     ) -> None:
         self._cluster = cluster
         self._hosts = hosts
         self._run = current_run()
         self._faults = faults
         self._began_at = trio.current_time()
-        self._ended, self.is_healed = trio.Event(), trio.Event()
-        self._busy: set[str] = set()
-        """The nodes that have a crash, a restart, a pause or a lost disk."""
-        self._is_disk_lost = False
+        self._ended, self._exited = trio.Event(), trio.Event()
+        self._in_use = in_use
         self.scope = trio.CancelScope()
         """Cancels the faults without healing them."""
 
@@ -70,17 +81,29 @@ class FaultInjector:
         """Start no further fault, and begin to end the current faults."""
         self._ended.set()
 
+    async def heal(self) -> None:
+        """End the faults, and wait for that even if the caller has been cancelled."""
+        self.end()
+        with trio.CancelScope(shield=True):
+            await self._exited.wait()
+
     async def run(self) -> None:
-        """Start each fault on time, and set `is_healed` once all have ended."""
-        with self.scope:
+        """Start each fault on time, and return once all have ended."""
+        with ExitStack() as stack, self.scope:
+            stack.callback(self._exited.set)
             async with trio.open_nursery() as nursery:
                 for fault in self._faults:
                     await self._wait(self._began_at + fault.at - trio.current_time())
                     if self._ended.is_set():
                         break
                     self._run.faults.append(fault)
-                    nursery.start_soon(self._apply, fault)
-        self.is_healed.set()
+                    nursery.start_soon(self._apply_unless_in_use, fault)
+
+    async def _apply_unless_in_use(self, fault: Fault) -> None:
+        if fault.kind not in self._in_use:
+            self._in_use.update({fault.kind}.intersection(EXCLUSIVE_KINDS))
+            await self._apply(fault)
+            self._in_use.discard(fault.kind)
 
     async def _wait(self, seconds: float) -> None:
         with trio.move_on_after(max(0, seconds)):
@@ -95,19 +118,23 @@ class FaultInjector:
         elif fault.kind == "loss":
             await self._lose_datagrams(words[:-1], float(words[-1]), fault.seconds)
         elif fault.kind == "clock":
-            previous = self._host(name).skew / SECOND
-            self._cluster.skew(name, previous + float(*rest))
+            host = self._host(name)
+            previous = host.skew
+            self._cluster.skew(name, previous / SECOND + float(*rest))
+            skew = host.skew
             await self._wait(fault.seconds)
-            self._cluster.skew(name, previous)
-        elif self._may_stop(name) and not (fault.kind == "lost_disk" and self._is_disk_lost):
-            self._busy.add(name)
+            if host.skew == skew:
+                self._cluster.skew(name, previous / SECOND)
+        elif self._may_stop(name):
+            self._in_use.add(name)
             if fault.kind == "pause":
                 await self._pause(name, fault.seconds)
             elif fault.kind == "lost_disk":
                 await self._lose_disk(name, fault.seconds)
-            else:
-                await self._stop(name, fault)
+            elif await self._stop(name, fault):
                 await self._restart_after(name, fault.seconds)
+            else:
+                self._in_use.remove(name)
 
     def _host(self, name: str) -> AppHost:
         return look_up_node(name, self._hosts)
@@ -117,7 +144,7 @@ class FaultInjector:
 
     def _may_stop(self, name: str) -> bool:
         self._host(name)
-        available = [each for each in self._cluster.running if each not in self._busy]
+        available = [each for each in self._cluster.running if each not in self._in_use]
         return name in available and (len(available) > 1 or len(self._hosts) == 1)
 
     # The network.
@@ -136,11 +163,13 @@ class FaultInjector:
         chosen = [self._host(name).index for name in names]
         pairs = permutations(range(len(self._hosts)), 2)
         links = {p: cluster._network.faults_of(*p) for p in pairs if any(i in chosen for i in p)}
-        for link, faults in links.items():
-            cluster._set_link(link, replace(faults, loss=max(loss, faults.loss)))
+        lossy = {link: replace(each, loss=max(loss, each.loss)) for link, each in links.items()}
+        for link, faults in lossy.items():
+            cluster._set_link(link, faults)
         await self._wait(seconds)
         for link, faults in links.items():
-            cluster._set_link(link, faults)
+            if cluster._network.faults_of(*link) is lossy[link]:
+                cluster._set_link(link, faults)
 
     # Processes.
 
@@ -148,46 +177,50 @@ class FaultInjector:
         self._cluster.pause(name)
         await self._wait(seconds)
         self._cluster.resume(name)
-        self._busy.remove(name)
+        self._in_use.remove(name)
 
-    async def _stop(self, name: str, fault: Fault) -> None:
+    async def _stop(self, name: str, fault: Fault) -> bool:
+        """Stop the node `name`. Return False if the block or the scenario has prevented that."""
         if fault.kind == "restart":
             await self._cluster._begin_leave(name).wait()
-            return
+            return True
+        has_crashed = False
+
+        def crash() -> None:
+            nonlocal has_crashed
+            if not has_crashed and name in self._cluster.running and not self._ended.is_set():
+                self._cluster.crash(name)
+                has_crashed = True
+
         if fault.target.endswith("writing"):
             # The crash must precede the next step of any task, or the driver could send the write.
             run, scope = self._run, trio.CancelScope()
-            steps = partial(self._crash, name), scope.cancel
+            steps = crash, scope.cancel
             run.history.on_next_write[name] = lambda: run.after_step.extend(steps)
             with scope:
                 await self._wait(MAX_WAIT_FOR_WRITE_SECONDS)
             run.history.on_next_write.pop(name, None)
-        if not self._ended.is_set():
-            self._crash(name)
-
-    def _crash(self, name: str) -> None:
-        if name in self._cluster.running:
-            self._cluster.crash(name)
+        crash()
+        return has_crashed
 
     async def _restart_after(self, name: str, seconds: float, *, lose_disk: bool = False) -> None:
         host = self._host(name)
+        system = host.system
         await self._wait(seconds)
         # The scenario may have restarted the node itself.
-        if host.system is not None and host.system.has_exited:
+        if host.system is system:
             await self._cluster._restart(host, lose_disk=lose_disk)
-        self._busy.remove(name)
+        self._in_use.remove(name)
 
     async def _lose_disk(self, name: str, seconds: float) -> None:
         """Replace the disk of `name`, and allow no further loss until the node has caught up."""
-        cluster, self._is_disk_lost = self._cluster, True
-        goal = CausalContext()
+        cluster, goal = self._cluster, CausalContext()
         for peer in cluster._peers().values():
             goal.merge(peer.store.context)
         cluster.crash(name)
         await self._restart_after(name, seconds, lose_disk=True)
         while not self._ended.is_set() and not self._has_caught_up(name, goal):
             await self._wait(CATCH_UP_POLL_SECONDS)
-        self._is_disk_lost = False
 
     def _has_caught_up(self, name: str, goal: CausalContext) -> bool:
         """Return whether the disk of `name` has every update of `goal` that still exists.

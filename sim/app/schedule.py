@@ -13,7 +13,7 @@ A fault is one line of text, so that a failing schedule can be pasted into a tes
     lost_disk n1 at 8 for 2.5              n1 is killed, and starts again with an empty disk.
     clock n1 -60 at 8 for 2.5              The clock of n1 is a minute behind.
 
-Times count from the start of the block. The suffix "in block 2" selects a later block of the run.
+Times count from the start of the block. The suffix "in block 2" selects a later block of the test.
 """
 
 from __future__ import annotations

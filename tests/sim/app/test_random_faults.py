@@ -177,3 +177,46 @@ def test_sync_from_outside_fails_if_its_node_crashes_before_the_commit():
                 await node.sync(acks=1, timeout=5)
 
     run_with(["crash n0 writing at 1 for 1"], main)
+
+
+@pytest.mark.sim_seed(0, faults=["crash n0 writing at 1 for 0.5", "loss n0 0.3 at 1 for 5"])
+def test_end_of_a_fault_does_not_undo_what_the_scenario_has_done(simulated_cluster):
+    async def scenario(cluster):
+        async with cluster.random_faults():
+            await trio.sleep(2)
+            cluster.crash("n0")
+            cluster.link("n0", "n1", loss=1)
+            await trio.sleep(10)
+        assert cluster.running == ("n1", "n2")
+        assert cluster._network.faults_of(0, 1).loss == 1
+
+    simulated_cluster(scenario)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_nested_blocks_that_are_cancelled_heal_everything(seed):
+    async def main():
+        async with SimulatedCluster(3) as cluster:
+            with trio.move_on_after(25):
+                async with (
+                    cluster.random_faults("loss", "crash", "clock"),
+                    cluster.random_faults("loss", "restart", "pause", "clock"),
+                ):
+                    await cluster.until(lambda: not cluster.running, 60)
+                    pytest.fail("all nodes were stopped")
+            assert cluster.running == cluster.names
+            assert not any(cluster._network.faults_of(0, other).loss for other in (1, 2))
+            assert not any(host.skew for host in cluster._hosts.values())
+
+    run(main, seed=seed)
+
+
+@pytest.mark.sim_seed(0, faults=["crash n0 at 1 for 100"])
+def test_asyncio_timeout_heals_the_block(simulated_cluster):
+    async def scenario(cluster):
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(5), cluster.random_faults():
+                await asyncio.sleep(60)
+        assert cluster.running == cluster.names
+
+    simulated_cluster(scenario, backend="asyncio")
