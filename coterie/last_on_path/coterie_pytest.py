@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from coterie.sim.app.shrinking import Attempt
 
 FIXTURE = "simulated_cluster"
+RUNNER = "coterie.sim.app.runner"
 SEED_OF_TEST: pytest.StashKey[int] = pytest.StashKey()
 SUPERVISOR: pytest.StashKey[Supervisor] = pytest.StashKey()
 IS_REPEATED: pytest.StashKey[bool] = pytest.StashKey()
@@ -140,7 +141,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
     """Supervise the simulated runs of a test, whether or not it uses the fixture."""
-    runner = sys.modules.get("coterie.sim.app.runner")
+    runner = sys.modules.get(RUNNER)
     if runner is None:
         yield
         return
@@ -162,8 +163,13 @@ def pytest_runtest_makereport(
 ) -> Generator[None, Any, None]:
     """Add the explanation, the seed and the command that repeats a failure to its report."""
     supervisor = item.stash.get(SUPERVISOR, None) if call.when == "call" else None
+    # A subtest reports while its test is still running, so the test cannot be repeated.
+    if supervisor and any(s is supervisor for s in sys.modules[RUNNER].supervisors):
+        supervisor = None
     run = supervisor and supervisor.last_run
-    error = call.excinfo.value if call.excinfo else None
+    # pytest keeps the failures of a `unittest.TestCase` in the item.
+    failure = call.excinfo or next(iter(getattr(item, "_excinfo", None) or ()), None)
+    error = failure.value if failure else None
     if run and error:
         from coterie.sim.app.explanation import remove_explanations
 
@@ -200,6 +206,9 @@ def _explain(item: pytest.Item, attempt: Attempt) -> Any:
 
     lines = []
     if attempt.run and attempt.run.block_count and attempt.run.schedule is None:
+        # pytest-timeout could end the session during the attempts, which have their own limit.
+        if cancel_timeout := getattr(item, "cancel_timeout", None):
+            cancel_timeout()
         attempt, summary = shrink(attempt, partial(_repeat, item))
         lines.append(summary)
     error, run, report = attempt

@@ -19,7 +19,8 @@ from typing import Any, NamedTuple
 from coterie.crdt.core.values import DELETED
 from coterie.node.errors import leaf_exceptions
 from coterie.sim.analysis.labels import Category, Labeler, describe_cut
-from coterie.sim.app.history import COUNTERS, NO_KEY, AppWrite, History, Place
+from coterie.sim.app.history import History
+from coterie.sim.app.writes import COUNTERS, NO_KEY, AppWrite, Place
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.faults import Faults
 from coterie.sim.environment.trace import Kind, Record
@@ -172,30 +173,48 @@ def _around(writes: list[AppWrite], faults: list[int]) -> Iterator[AppWrite]:
 
 def describe(write: AppWrite) -> str:
     """Return what `write` did, and what became of it."""
-    text = _action(write)
-    if (winner := write.lost_to) is not None:
-        value = "delete" if winner.value is DELETED else f"write of {_short.repr(winner.value)}"
+    winner = write.lost_to
+    text = _action(write, winner and winner.value)
+    text += f" (ttl {write.ttl:g} s)" if write.ttl else " (the name has expired)" * write.is_expiry
+    if winner is not None:
+        if winner.value is DELETED:
+            rival = "delete"
+        elif write.place.kind in ("set", "flag"):
+            rival = "add" if write.place.kind == "set" else "enable"
+        else:
+            rival = f"write of {_abbreviate(winner.value, write.value)}"
+        mark = "REPEATS" if write.value is winner.value is DELETED else "LOST to"
         at = f"{winner.at / SECOND:.3f} s"
-        return f"{text}  <- LOST to the concurrent {value} by {winner.node} at {at}"
+        return f"{text}  <- {mark} the concurrent {rival} by {winner.node} at {at}"
     if write.destroyed_by:
-        return f"{text}  <- DESTROYED by {write.destroyed_by}; no other node had it"
+        return f"{text}  <- DESTROYED by {write.destroyed_by}; no other copy survived"
     return text
 
 
-def _action(write: AppWrite) -> str:
-    place, is_removal = write.place, write.value is DELETED
+def _action(write: AppWrite, rival: Any) -> str:
+    place, is_deleted = write.place, write.value is DELETED
     if place.kind in COUNTERS:
         amount, total = write.value
         return f"{_label(place)} {'-' if amount < 0 else '+'}= {abs(amount)} (now reads {total})"
     if place.kind == "set":
-        return f"{_name(place)}.{'remove' if is_removal else 'add'}({_element(place)})"
+        return f"{_name(place)}.{'remove' if is_deleted else 'add'}({_element(place)})"
     if place.kind == "flag":
-        return f"{_label(place)} = {not is_removal}"
-    return (
-        f"deletes {_label(place)}"
-        if is_removal
-        else f"{_label(place)} = {_short.repr(write.value)}"
-    )
+        return f"{_label(place)} = {not is_deleted}"
+    if is_deleted:
+        return f"deletes {_label(place)}"
+    return f"{_label(place)} = {_abbreviate(write.value, rival)}"
+
+
+def _abbreviate(value: Any, other: Any) -> str:
+    """Return a short form of `value` that shows how it differs from `other`."""
+    if isinstance(value, dict) and isinstance(other, dict) and len(value) > _short.maxdict:
+        different = {k: v for k, v in value.items() if not values_equal(v, other.get(k, NO_KEY))}
+        if different:
+            return f"{{..., {_short.repr(different)[1:]}"
+    if isinstance(value, list) and len(value) > _short.maxlist:
+        # A list usually grows at its end.
+        return f"[..., {_short.repr(value[-3:])[1:]}"
+    return _short.repr(value)
 
 
 def _name(place: Place) -> str:
@@ -243,15 +262,19 @@ def _final_values(history: History, shown: list[AppWrite], mentioned: set[str]) 
     heading = f"The running nodes differ on {count} value{'s' * (count > 1)}:"
     if not places:
         heading = f"The running nodes ({names}) differ on no value."
-        by_importance = sorted(shown, key=lambda write: not write.is_marked)
-        places = [*dict.fromkeys(write.place for write in by_importance if write.place in first)]
+        important = [write for write in shown if write.is_marked] or shown
+        places = [*dict.fromkeys(write.place for write in important if write.place in first)]
     places.sort(key=lambda place: -_relevance(place, mentioned))
     lines = [heading]
     for place in places[:MAX_VALUE_LINES]:
-        nodes_by_text: dict[str, list[str]] = {}
+        groups: dict[str, tuple[Any, list[str]]] = {}
         for name, values in history.values.items():
-            nodes_by_text.setdefault(_value(place, values[place]), []).append(name)
-        readings = (f"{text} on {' '.join(nodes)}" for text, nodes in nodes_by_text.items())
+            groups.setdefault(repr(values[place]), (values[place], []))[1].append(name)
+        distinct = [*groups.values()]
+        readings = (
+            f"{_value(place, value, distinct[index - 1][0])} on {' '.join(nodes)}"
+            for index, (value, nodes) in enumerate(distinct)
+        )
         lines.append(f"  {_label(place)}: {'; '.join(readings)}")
         if place.kind in COUNTERS:
             lines += _remainders(history, place)[-2:]
@@ -272,7 +295,7 @@ def _remainders(history: History, place: Place) -> list[str]:
     return lines
 
 
-def _value(place: Place, value: Any) -> str:
+def _value(place: Place, value: Any, other: Any) -> str:
     if place.kind in ("set", "flag"):
         return str(value is not DELETED)
-    return "missing" if value is DELETED else _short.repr(value)
+    return "missing" if value is DELETED else _abbreviate(value, other)

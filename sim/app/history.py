@@ -6,70 +6,30 @@ adds no task step and no trace event, and a real node has no code for it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
 from functools import partial
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from coterie.crdt import CausalContext
 from coterie.crdt.core.context import Dot
+from coterie.crdt.core.expiry import EXPIRY_UNIT_NS
 from coterie.crdt.core.fragment import PAYLOAD, STAMP, Entry, Payload, dot_of
 from coterie.crdt.core.keys import decode_key
 from coterie.crdt.core.paths import walk
 from coterie.crdt.core.schema import TYPES
-from coterie.crdt.core.values import DELETED, REMOVED, key_to_element, pack, value_of
+from coterie.crdt.core.values import DELETED, REMOVED, expiry_of, key_to_element, pack, value_of
 from coterie.crdt.store.formats import INTERNAL_KEY_PREFIX
+from coterie.crdt.types.shard import Shard
 from coterie.gossip import Peer
 from coterie.gossip.sharding.names import MAP_PREFIX_BYTES
+from coterie.gossip.sharding.operations import Operation
+from coterie.gossip.sharding.reads import ShardKey, ShardReadResult
+from coterie.sim.app.writes import COUNTERS, NO_KEY, AppWrite, Place, mark_lost_writes
 from coterie.sim.environment.trace import NO_INDEX, Kind, Record, Trace
 
-COUNTERS = ("counter", "gcounter", "bounded")
-LAST_WRITER_WINS = ("map", "register", "sharded map")
-
 DATAGRAMS_AND_COMMITS = (Kind.DELIVER, Kind.LOSE, Kind.REFUSE, Kind.BOUNCE, Kind.PERSIST)
-
-NO_KEY: Any = object()
-"""The `key` of a value without entries, such as a register or a counter."""
-
-
-class Place(NamedTuple):
-    """What a write changes: a map entry, a set element, or a whole value of another type."""
-
-    kind: str
-    names: tuple[str | bytes, ...]
-    """The name of the value, after the names of the maps in which it is nested."""
-    key: Any = NO_KEY
-
-
-@dataclass(eq=False, slots=True)
-class AppWrite:
-    """A write that the application made."""
-
-    at: int
-    position: int
-    """The number of trace events before the write."""
-    node: str
-    place: Place
-    value: Any
-    """The written value or `DELETED`. For a counter, the amount and the node's new total."""
-    stamp: int
-    dot: Dot
-    seen: CausalContext
-    """The writes of other processes that the writer had received."""
-    lost_to: AppWrite | None = None
-    """The concurrent write that replaced this one, although its writer had not seen this one."""
-    destroyed_by: str = ""
-    """The event after which no node had this write."""
-
-    @property
-    def is_marked(self) -> bool:
-        """Whether the write was lost or destroyed."""
-        return bool(self.lost_to or self.destroyed_by)
-
-    def has_seen(self, other: AppWrite) -> bool:
-        """Return whether the writer had `other` when it made this write."""
-        is_own = other.dot[0] == self.dot[0] and other.dot[1] < self.dot[1]
-        return is_own or other.dot in self.seen
 
 
 class Note(NamedTuple):
@@ -98,6 +58,8 @@ class Process:
     """The updates that were on its disk when it ended."""
     has_disk: bool = True
     """Whether the process's disk still exists."""
+    read_stamps: dict[bytes, int] = field(default_factory=dict)
+    """The timestamps of the sharded entries that it has read, and not written since."""
 
 
 class History(Trace):
@@ -124,9 +86,13 @@ class History(Trace):
         """The store keys of each place. Only a counter has several, one for each writer."""
         self._totals: dict[bytes, list[tuple[AppWrite, int]]] = {}
         """The writes to each part of a counter, with the part's total."""
-        self._shard_callers: dict[tuple[bytes, bytes], str] = {}
-        """The node that last asked for a sharded write, by the key and the encoded value."""
+        self._shard_callers: dict[tuple[bytes, bytes], list[tuple[str, int | None]]] = {}
+        """The node and the `read_stamp` of the unexecuted sharded writes, by key and value."""
+        self._last_shard_write: dict[tuple[bytes, bytes], AppWrite] = {}
         self._shard_writes: set[tuple[bytes, int]] = set()
+        self._shard_keys: dict[Place, tuple[int, bytes]] = {}
+        self._survivors: set[Dot] = set()
+        """The writes that every running node shows at the end."""
 
     def record(
         self,
@@ -151,6 +117,8 @@ class History(Trace):
         store.set_callbacks(on_write=partial(self._on_write, process, store.on_write))
         for component, method, wrapper in (
             (shards, "put", self._on_shard_request),
+            (shards, "get", self._on_shard_read),
+            (shards.reader, "get_local", self._on_local_shard_read),
             (replicas, "write", self._on_shard_write),
             (peer.elections, "campaign", self._on_campaign),
         ):
@@ -192,12 +160,17 @@ class History(Trace):
         )
         value = DELETED if payload is REMOVED or payload is DELETED else payload
         write = self._new_write(process.name, place, value, stamp, dot, process.seen[1])
+        write.is_removal = payload is REMOVED
+        is_past_deadline = any(map(key.startswith, store.hidden.names))
+        write.is_expiry = is_past_deadline and value is DELETED
+        write.ttl = _ttl(payload, stamp)
         if place.kind in COUNTERS:
             earlier = self._totals.setdefault(key, [])
             before = next((total for w, total in reversed(earlier) if write.has_seen(w)), 0)
             after = _part_total(place.kind, store.entries.get(key, ()))
             earlier.append((write, after))
             write.value = after - before, self._read(process.peer, place)
+            write.is_expiry = is_past_deadline and not after
             if after == before:
                 # The write has only transferred rights, or has reset an empty part.
                 return
@@ -216,9 +189,41 @@ class History(Trace):
     def _on_shard_request(
         self, process: Process, put: Callable[..., Any], *arguments: Any, **options: Any
     ) -> Any:
-        _shard, key, value, *_ = arguments
-        self._shard_callers[key, b"" if value is DELETED else pack(value)] = process.name
-        return put(*arguments, **options)
+        if options.get("operation") is not Operation.PUT or "on_done" in options:
+            # An atomic operation or a restore. Its write is attributed to the executor.
+            return put(*arguments, **options)
+        _shard, key, value, *_, on_done = arguments
+        request = key, b"" if value is DELETED else pack(value)
+        caller = process.name, process.read_stamps.pop(key, None)
+        self._shard_callers.setdefault(request, []).append(caller)
+
+        def record(error: object, *rest: Any) -> object:
+            if caller in self._shard_callers[request]:
+                self._shard_callers[request].remove(caller)
+                # An executor merges the writes that have the same value and the same timestamp.
+                last = self._last_shard_write.get(request)
+                if last and error is None and self.ended_at is None:
+                    self._add(replace(last, node=process.name, read_stamp=caller[1]))
+            return on_done(error, *rest)
+
+        return put(*arguments[:-1], record, **options)
+
+    def _on_shard_read(self, process: Process, get: Callable[..., Any], *arguments: Any) -> Any:
+        *others, on_done = arguments
+
+        def record(results: dict[ShardKey, ShardReadResult], at: int) -> None:
+            process.read_stamps.update((key, each.stamp) for (_, key), each in results.items())
+            on_done(results, at)
+
+        return get(*others, record)
+
+    def _on_local_shard_read(
+        self, process: Process, get: Callable[[int, bytes], Any], shard_id: int, key: bytes
+    ) -> Any:
+        # If the local replica cannot answer, a remote read follows and replaces the timestamp.
+        if (replica := process.peer.rebalancer.replicas.by_shard.get(shard_id)) is not None:
+            process.read_stamps[key] = replica.shard.latest(key)[0]
+        return get(shard_id, key)
 
     def _on_shard_write(
         self,
@@ -230,18 +235,22 @@ class History(Trace):
         stamp: int,
     ) -> Entry:
         replaced = write(shard_id, key, payload, stamp)
+        value = value_of(payload)
+        request = key, b"" if value is DELETED else pack(value)
+        callers = self._shard_callers.get(request)
         # A retry may be executed by a second member, and expiry rewrites entries with their stamps.
-        if (key, stamp) not in self._shard_writes and self.ended_at is None:
+        if (callers or (key, stamp) not in self._shard_writes) and self.ended_at is None:
             self._shard_writes.add((key, stamp))
-            value, prefix = value_of(payload), key[:MAP_PREFIX_BYTES]
             names = (each.peer.shard_names.by_prefix for each in self._processes.values())
+            prefix = key[:MAP_PREFIX_BYTES]
             name = next((known[prefix] for known in names if prefix in known), "?")
             place = Place("sharded map", (name,), decode_key(key[MAP_PREFIX_BYTES:]))
-            encoded = b"" if value is DELETED else pack(value)
-            node = self._shard_callers.get((key, encoded), process.name)
+            self._shard_keys[place] = shard_id, key
+            node, read_stamp = callers.pop(0) if callers else (process.name, None)
             shard = process.peer.rebalancer.replicas.by_shard[shard_id].shard
-            dot, seen = shard.last_dot(key), shard.seen.copy()
-            self._add(self._new_write(node, place, value, stamp, dot, seen))
+            fields = value, stamp, shard.last_dot(key), shard.seen.copy(), _ttl(payload, stamp)
+            self._last_shard_write[request] = self._new_write(node, place, *fields, read_stamp)
+            self._add(self._last_shard_write[request])
         return replaced
 
     def _on_campaign(
@@ -279,6 +288,13 @@ class History(Trace):
                 self.values[name] = {place: self._read(peer, place) for place in self._keys}
             elif process.has_disk:
                 surviving.merge(process.saved)
+        running = {name: latest[name].peer for name in self.values}
+        for key, *_ in self._keys.values():
+            entries = [peer.store.entries.get(key) for peer in running.values()]
+            if all(entries) and len(dots := {dot_of(each[0]) for each in entries if each}) == 1:
+                self._survivors |= dots
+        self._read_presence(running)
+        self._read_shards(running, are_all_running=len(running) == len(latest))
         for write in self.writes:
             if write.place in self._keys and write.dot not in surviving:
                 write.destroyed_by = self._cause_of_loss(write)
@@ -287,6 +303,32 @@ class History(Trace):
                 self.crashes[replica] = process.name, process.ended_at
         # The stores may be large, and a failure's traceback keeps the history alive.
         self._processes.clear()
+
+    def _read_presence(self, running: dict[str, Peer]) -> None:
+        presences = {name: peer.components.presences for name, peer in running.items()}
+        for topic in sorted({topic for each in presences.values() for topic in each.topics()}):
+            for name, each in presences.items():
+                self.values[name][Place("presence", (topic,))] = each.entries(topic)
+
+    def _read_shards(self, running: dict[str, Peer], *, are_all_running: bool) -> None:
+        """Give each node the latest entry of any replica, and mark the writes that none has."""
+        shards: dict[Place, list[Shard]] = {}
+        for place, (shard_id, key) in self._shard_keys.items():
+            replicas = (
+                peer.rebalancer.replicas.by_shard.get(shard_id) for peer in running.values()
+            )
+            shards[place] = [replica.shard for replica in replicas if replica is not None]
+            entries = (shard.lookup(key) for shard in shards[place])
+            _, payload = max(entries, key=itemgetter(0), default=(0, DELETED))
+            for values in self.values.values():
+                values[place] = value_of(payload)
+        # The disk of a stopped node may have any replica.
+        if are_all_running and any(process.end for process in self._processes.values()):
+            for write in self.writes:
+                if write.place in shards and not any(
+                    write.dot in s.seen for s in shards[write.place]
+                ):
+                    write.destroyed_by = "the loss of its replicas"
 
     def _cause_of_loss(self, write: AppWrite) -> str:
         process = self._processes[write.dot[0]]
@@ -306,39 +348,17 @@ class History(Trace):
         return values if place.kind == "mvregister" else values[0]
 
     def mark_lost_writes(self) -> None:
-        """Set `lost_to` for each write that a concurrent write has replaced.
-
-        Suppose that A writes 1 and then 2 during a partition, and that B later writes 3. Only the 2
-        has lost, because A itself replaced the 1.
-        """
-        by_place: dict[Place, list[AppWrite]] = {}
-        for write in self.writes:
-            if write.place.kind in LAST_WRITER_WINS and not write.destroyed_by:
-                by_place.setdefault(write.place, []).append(write)
-        for writes in by_place.values():
-            writes.sort(key=lambda write: (write.stamp, write.dot))
-            replaced = {*map(id, _replaced_knowingly(writes))}
-            for index, write in enumerate(writes[:-1]):
-                if id(write) not in replaced:
-                    write.lost_to = _winner(write, writes, index)
+        """Mark the writes over which a concurrent write has prevailed."""
+        mark_lost_writes(self.writes, self._survivors)
 
 
-def _replaced_knowingly(writes: list[AppWrite]) -> Iterator[AppWrite]:
-    """Yield the write that the writer of each of the sorted `writes` had as its current value."""
-    for index, write in enumerate(writes):
-        earlier = (writes[other] for other in range(index - 1, -1, -1))
-        if (current := next(filter(write.has_seen, earlier), None)) is not None:
-            yield current
-
-
-def _winner(loser: AppWrite, writes: list[AppWrite], index: int) -> AppWrite | None:
-    """Return the last of the writes that follow `writes[index]` without having seen it."""
-    winner = None
-    for other in range(index + 1, len(writes)):
-        if writes[other].has_seen(loser):
-            break
-        winner = writes[other]
-    return winner
+def _ttl(payload: Payload, stamp: int) -> float:
+    """Return the lifetime of a write in seconds, or 0. An expiry time is rounded up."""
+    return (
+        (expiry_of(payload) * EXPIRY_UNIT_NS - stamp) // EXPIRY_UNIT_NS / 10
+        if expiry_of(payload)
+        else 0
+    )
 
 
 def _place_of(key: bytes) -> Place:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from coterie.node.errors import leaf_exceptions
 from coterie.sim.analysis.report import MICROSECOND, diagram_data, render_page
 from coterie.sim.app.explanation import describe
-from coterie.sim.app.history import AppWrite, Note
+from coterie.sim.app.history import Note
 from coterie.sim.app.runner import Run
+from coterie.sim.app.writes import AppWrite
 from coterie.sim.environment.trace import NO_INDEX, Kind, Record
 
 MAX_MESSAGE_CHARS = 600

@@ -52,6 +52,9 @@ def shrink(original: Attempt, execute: Callable[[Supervisor], Attempt]) -> tuple
     def fails(kept: Sequence[Fault]) -> bool:
         nonlocal best, faults
         if (key := tuple(kept)) not in results:
+            # The deadline stops a simulated run, but not the other code of a test.
+            if perf_counter() + original.report.duration > deadline:
+                raise OutOfTimeError
             attempt = execute(Supervisor({seed: key}, deadline=deadline))
             if perf_counter() > deadline:
                 raise OutOfTimeError
@@ -67,10 +70,10 @@ def shrink(original: Attempt, execute: Callable[[Supervisor], Attempt]) -> tuple
     with suppress(OutOfTimeError):
         if not fails(all_faults := faults):
             return original, _not_reproduced("the test did not fail at the same place")
+        # State that earlier attempts have left behind can make every attempt fail.
         is_exact = _message(best.error) == _message(original.error)
-        if all_faults and fails(()) and not is_exact:
-            # State that earlier attempts have left behind makes every attempt fail.
-            return original, _not_reproduced("the test failed with another message")
+        if all_faults and fails(()) and (not is_exact or _has_marks(original) > _has_marks(best)):
+            return original, _not_reproduced("the test failed in another way")
         ddmin(faults, fails)
         # Removing a fault changes the rest of the run, so a subset can fail where a larger subset
         # has passed.
@@ -80,7 +83,7 @@ def shrink(original: Attempt, execute: Callable[[Supervisor], Attempt]) -> tuple
         if len(faults) == len(all_faults):
             summary = "The test needs every fault of the schedule to fail."
     if not faults:
-        summary = "The test also fails without any generated fault."
+        summary = "The test also fails without generated faults, unless it has kept old state."
     lines = ", ".join(f'"{fault}"' for fault in faults)
     mark = f"@pytest.mark.sim_seed({seed}, faults=[{lines}])"
     return best, f"{summary} To repeat this run, mark the test with:\n{mark}"
@@ -88,9 +91,16 @@ def shrink(original: Attempt, execute: Callable[[Supervisor], Attempt]) -> tuple
 
 def _not_reproduced(result: str) -> str:
     return (
-        f"The failure did not reproduce: with the same faults, {result}. This is the original run."
+        f"The failure did not reproduce: when it was repeated, {result}. This is the original run."
         "\nLook for state that outlives the test, real time, uuid4 or the order of a set."
     )
+
+
+def _has_marks(attempt: Attempt) -> bool:
+    """Return whether the last run of `attempt` has lost or destroyed a write."""
+    assert attempt.run is not None
+    attempt.run.history.mark_lost_writes()
+    return any(write.is_marked for write in attempt.run.history.writes)
 
 
 def _count(faults: Sequence[Fault]) -> str:

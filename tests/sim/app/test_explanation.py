@@ -77,7 +77,97 @@ def test_only_last_writer_wins_types_lose_writes():
     assert lost == [
         "n0 carts['ann'] = 0 <- LOST to the concurrent write of 1 by n1",
         "n0 big['key'] = 'from n0' <- LOST to the concurrent write of 'from n1' by n1",
-        "n0 m['key'] = [1] <- LOST to the concurrent delete by n2",
+        "n0 m['key'] = [1] (ttl 500 s) <- LOST to the concurrent delete by n2",
+    ]
+
+
+def marks(lines):
+    return [line.split(" s ")[1].split(" at ")[0] for line in lines if "<-" in line]
+
+
+def test_removal_is_marked_only_if_a_concurrent_write_survives_or_repeats_it():
+    async def scenario(cluster):
+        first, second = cluster["n0"], cluster["n1"]
+        for job in "done", "twice":
+            first.ormap("jobs").register(job).set("mail")
+        first.set("admins").add("eve")
+        first.map("cart")["milk"] = 1
+        first.expire("cart", 2)
+        await trio.sleep(1)
+        del second.ormap("jobs")["done"]
+        await trio.sleep(10)
+        cluster.partition({"n0"})
+        del first.ormap("jobs")["twice"]
+        second.set("admins").add("eve")
+        await trio.sleep(1)
+        del second.ormap("jobs")["twice"]
+        first.set("admins").remove("eve")
+        await heal(cluster)
+
+    assert marks(explanation(scenario)) == [
+        "n1 deletes jobs['twice'] <- REPEATS the concurrent delete by n0",
+        "n0 admins.remove('eve') <- LOST to the concurrent add by n1",
+    ]
+
+
+def test_expiry_is_shown_and_a_write_that_outlives_its_winner_is_not_lost():
+    async def scenario(cluster):
+        cluster["n0"].counter("hits").increment(3)
+        cluster["n0"].expire("hits", 5)
+        cluster.partition({"n0"})
+        cluster["n0"].map("lock")["k"] = "long"
+        await trio.sleep(1)
+        cluster["n1"].map("lock").put("k", "short", ttl=5)
+        await heal(cluster)
+        await trio.sleep(30)
+
+    text = "\n".join(explanation(scenario))
+    assert "lock['k'] = 'short' (ttl 5 s)" in text
+    assert "hits -= 3 (now reads 0) (the name has expired)" in text
+    assert "LOST" not in text
+
+
+def test_simultaneous_updates_of_a_sharded_entry_lose_to_each_other():
+    async def increment(entries):
+        value = await entries.get("k")
+        await trio.sleep(0.1)
+        await entries.put("k", value + 1)
+
+    async def scenario(cluster):
+        await cluster["n0"].sharded("s").put("k", 0)
+        await trio.sleep(10)
+        async with trio.open_nursery() as nursery:
+            for name in cluster.names:
+                nursery.start_soon(increment, cluster[name].sharded("s"))
+
+    lines = explanation(scenario)
+    assert sum("s['k'] = 1 <- LOST" in line for line in lines) == 2
+    assert lines[-1] == "s['k']: 1 on n0 n1 n2"
+
+
+def test_sharded_entry_is_destroyed_with_its_only_replica():
+    async def scenario(cluster):
+        await cluster["n0"].sharded("s").put("k", "v")
+        await trio.sleep(10)
+        (holder,) = cluster["n0"].sharded("s").holders("k")
+        cluster.crash(name := getattr(holder, "name", holder))
+        await cluster.restart(name, lose_disk=True)
+
+    lines = explanation(scenario, copies=1)
+    assert "DESTROYED by the loss of its replicas" in marks(lines)[0]
+
+
+def test_large_values_and_presence_show_where_they_differ():
+    async def scenario(cluster):
+        cluster["n0"].presence("lobby").add("ann")
+        cluster.partition({"n0"})
+        for name in "n0", "n1":
+            cluster[name].map("users")["ann"] = dict.fromkeys("abcde", 0) | {"mail": name}
+            await trio.sleep(1)
+
+    assert explanation(scenario)[-2:] == [
+        "users['ann']: {..., 'mail': 'n0'} on n0; {..., 'mail': 'n1'} on n1 n2",
+        "lobby: ['ann'] on n0; [] on n1 n2",
     ]
 
 
@@ -96,7 +186,7 @@ def test_only_a_write_that_reached_no_disk_and_no_member_is_destroyed(restarts):
     lines = explanation(scenario)
     assert "10.000 s n0 orders.add('saved')" in lines
     assert [line for line in lines if "DESTROYED" in line] == [
-        "11.000 s n0 orders.add('unsaved') <- DESTROYED by the crash of n0; no other node had it"
+        "11.000 s n0 orders.add('unsaved') <- DESTROYED by the crash of n0; no other copy survived"
     ]
 
 

@@ -166,6 +166,26 @@ def test_flaky(simulated_cluster):
     assert "assert 1 > 1" in output or "1 calls" in output
 
 
+@pytest.mark.slow
+def test_unittest_case_with_two_runs_is_shrunk(tmp_path):
+    text = """
+import pytest, trio, unittest
+from coterie.sim.app import SimulatedCluster, run
+
+async def main(nodes, may_stop):
+    async with SimulatedCluster(nodes) as cluster, cluster.random_faults("crash", "loss"):
+        for _ in range(300):
+            await trio.sleep(0.1)
+            assert may_stop or cluster.running == cluster.names
+
+class Test(unittest.TestCase):
+    def test_runs(self):
+        run(main, 2, True)
+        run(main, 3, False)
+"""
+    assert re.search(r'faults=\["crash [^"]* in block 2"\]', run_suite(tmp_path, text))
+
+
 # Applications with typical mistakes.
 
 MISTAKES = (Path(__file__).parent / "mistakes.py").read_text()
