@@ -3,6 +3,8 @@
 import pytest
 
 from coterie.crdt.maintenance.erasure import keys_to_erase, remove_invisible_leaves
+from coterie.gossip.counters.lanes import YES, Lanes
+from coterie.gossip.persistence import Persistence
 from coterie.sim import Simulation
 from tests.gossip.counters.readings import parts, values
 from tests.gossip.replication.clusters import restart_and_write
@@ -89,6 +91,25 @@ def test_restored_snapshot_does_not_claim_lane_twice():
     start_and_count(sim, sim["n2"], amount=100, disk=snapshot)
     sim.heal()
     assert values(sim) == {133}
+
+
+def test_claim_is_not_confirmed_while_an_acceptor_cannot_save_it(monkeypatch):
+    sim = form_cluster()
+    for node in sim.nodes:
+        stop(sim, node)
+    confirmed_by = set()
+    confirm = Lanes._on_confirmation
+
+    def record(self, lane, acceptor, backoff, body, now):
+        if body == YES:
+            confirmed_by.add(acceptor)
+        confirm(self, lane, acceptor, backoff, body, now)
+
+    monkeypatch.setattr(Lanes, "_on_confirmation", record)
+    monkeypatch.setattr(Persistence, "when_durable", lambda *_: None)
+    start_and_count(sim, *sim.nodes)
+    sim.run(3.0)
+    assert not confirmed_by
 
 
 def test_lane_owner_removes_its_reset_parts():
