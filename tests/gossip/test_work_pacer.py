@@ -2,6 +2,7 @@
 
 from collections import Counter
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,7 +13,7 @@ from coterie.gossip import Timing
 from coterie.gossip.counters import lanes
 from coterie.gossip.expiry import entry_expiry as expiry
 from coterie.gossip.lifecycle.saved_state import load_store
-from coterie.node.erasure.participant import _logged_dots
+from coterie.node.erasure.participant import LocalErasure
 from tests.gossip.replication.clusters import log_length
 from tests.gossip.virtual_network import SECOND, VirtualNetwork
 
@@ -218,4 +219,5 @@ def test_erasure_waits_for_an_evicted_removal():
     writer.drop("a")
     writer.evict_log(2)
     assert not writer.log
-    assert not writer.stable.covers(_logged_dots(writer))
+    erasure = LocalErasure(SimpleNamespace(store=writer), None, None, None, ("a", None, False))
+    assert not writer.stable.covers(erasure._logged_dots())
