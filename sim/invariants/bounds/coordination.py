@@ -83,6 +83,11 @@ def _exact_limits(peer: Peer) -> Iterator[Size]:
     yield "windows with evicted shares", len(exact_limits._evicted), MAX_EVICTED_WINDOWS
     yield "periods of discarded promises", len(quotas._discarded._periods), MAX_PERIODS
     yield "periods of discarded shares", len(exact_limits._discarded._periods), MAX_PERIODS
+    yield (
+        "acceptors of saved quotas",
+        len(peer.components.quota_resumption._agreed),
+        len(quotas.names),
+    )
     yield "windows with granted quotas", len(quotas._promised), MAX_QUOTA_WINDOWS
     yield "windows with quota ballots", len(quotas._ballots), MAX_QUOTA_WINDOWS
     yield "quota shares", len(exact_limits._shares), MAX_TRACKED_SHARES

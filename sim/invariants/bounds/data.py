@@ -16,6 +16,9 @@ from coterie.gossip import Peer
 from coterie.gossip.rpc import MAX_CACHED_RESPONSES
 from coterie.sim.invariants.bounds.scale import Scale, Size
 
+MAX_TIMED_RECORDS = 8
+"""Each of a few components registers one record."""
+
 
 def sizes(peer: Peer, scale: Scale) -> Iterator[Size]:
     """Yield the size and limit of each collection."""
@@ -80,6 +83,7 @@ def _persistence(peer: Peer, scale: Scale) -> Iterator[Size]:
         len(records._log._implying_writes),
         sum(map(len, records._log._entries.values())),
     )
+    yield "timed records", len(persistence._timed), MAX_TIMED_RECORDS
     yield "acks waiting for the disk", len(persistence.waiters), MAX_CACHED_RESPONSES
     yield "pending save callbacks", len(persistence._unconfirmed), MAX_CACHED_RESPONSES
 

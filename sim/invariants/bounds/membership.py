@@ -48,6 +48,7 @@ def _round_trips(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "latest RTT samples", len(rtt.confirmed_at), scale.members
     yield "remote coordinates", len(coordinates._known), scale.members
     yield "sent coordinate revisions", len(coordinates._sent_revisions), scale.members
+    yield "presumed round-trip times", len(rtt._presumed), scale.members
     yield "late round-trip times", len(rtt._late), LATENCY_SAMPLES
 
 
@@ -61,6 +62,7 @@ def _member_table(peer: Peer, scale: Scale) -> Iterator[Size]:
     accusers = peer.components.timing.confirmations + 1
     yield "members", len(membership._table), scale.members
     yield "members restored from disk", len(membership.restored_claims), scale.members
+    yield "start times of absences", len(membership.missing_since), scale.members
     yield "suspicions", len(membership.suspicions), scale.members
     yield "member keys", len(membership._name_by_key), scale.members
     yield "first-contact times", len(membership._known_since), scale.members
