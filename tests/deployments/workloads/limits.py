@@ -49,7 +49,9 @@ class ExactLimits(Workload):
     async def request(self, process: Process) -> None:
         # Each busy key gets a few more hits than its rate.
         key = f"busy {self._attempts.total() // (self._daily.rate + QUOTA)}"
-        if self._attempts[SPARE_KEY] < QUOTA - 1 and self._random.random() < 0.15:
+        is_spare = self._attempts[SPARE_KEY] < QUOTA - 1 and self._random.random() < 0.15
+        # An observer has no quota, so it always borrows (A16).
+        if is_spare and not process.is_observer:
             key = SPARE_KEY
         self._attempts[key] += 1
         await self._hit(process, self._daily, key)
