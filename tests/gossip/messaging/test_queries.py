@@ -119,7 +119,8 @@ def test_responses_arrive_exactly_once_despite_loss_and_duplication(relays: int)
     net.loss, net.duplicate, net.jitter = 0.25, 0.25, 0.01
     for _ in range(5):
         net.query(peers[0], "q", timeout=20, relays=relays)
-        net.until(lambda: all(net.effects(name, QueryAsked) for name in net.peers), 10)
+        # If all rumors are lost, only the periodic repair delivers the query.
+        net.until(lambda: all(net.effects(name, QueryAsked) for name in net.peers), 15)
         answer_all(net)
         net.run(5)
         assert sorted(answers(net, "n0")) == sorted(net.peers)

@@ -196,6 +196,8 @@ async def test_hidden_writes_are_not_undeleted_and_can_be_erased(path):
         first.map("cart")["old"] = 1
         first.expire("cart", 20)
         await cluster.leave("n0")
+        # After a change of the clock, expired writes stay hidden for ten minutes.
+        cluster.skew("n0", 10)
         await cluster.restart("n0")
         node = cluster["n0"]
         watch = node.watch("cart")

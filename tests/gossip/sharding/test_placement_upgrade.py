@@ -38,7 +38,7 @@ def old_peer(tmp_path_factory):
         # The network recognizes peers with `isinstance`.
         __class__ = gossip.Peer
 
-        def __init__(self, *, timing, address_from, **options):
+        def __init__(self, *, timing, address_from, suspended_for, **options):
             released_peer.__init__(self, timing=old.Timing.local(), **options)
 
         def effects(self):
