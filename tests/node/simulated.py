@@ -1,6 +1,7 @@
 """Steps for tests that deploy whole nodes in the simulator."""
 
 import functools
+import threading
 
 import trio
 
@@ -57,8 +58,12 @@ def vanish(cluster, name):
 
 
 def logged(caplog, event):
-    """Return the level names of the log records of `event`."""
-    return [record.levelname for record in caplog.records if event_of(record)[0] == event]
+    """Return the level names of the records of `event` that the simulated nodes have logged.
+
+    A real node of an earlier test may still be stopping in a thread of its own.
+    """
+    records = (record for record in caplog.records if record.thread == threading.get_ident())
+    return [record.levelname for record in records if event_of(record)[0] == event]
 
 
 def disk_bytes(cluster, name):
