@@ -1,10 +1,31 @@
-"""One background process per application and host, which stores the data of all its workers.
+"""A background process that stores the data of an application's workers on one host.
+
+A *worker* is a process of a web application or a task queue that has passed a `HostAgent` to `use`.
+It runs no node itself, and sends its operations to an *agent* over a Unix socket. A worker imports
+neither trio nor the gossip protocol.
+
+Three rules decide who owns what:
+
+1. **The data belongs to the data directory.** A worker uses the agent of its own directory. An
+   application has one *main* agent per host and user. Any further directory gets a *second* agent,
+   which joins the main agent's cluster and exits with it.
+2. **An agent belongs to the workers that are like its starter.** It inherits their settings, their
+   control group and their limits, so it makes way for a *successor* once they have exited.
+3. **A *service* belongs to nobody.** It is a main agent that `coterie host-agent` runs.
+
+A worker's *fingerprint* has hashes of its settings and of what a child process would inherit.
+
+In a worker:
 
 * `settings.py` has the public `HostAgent`.
-* `client.py` runs in a worker. It connects to the agent, and uses `launch.py` if no agent runs.
-* `process.py` is the agent's life: its start, its replacement and its exit. `server.py` runs the
-  operations that the workers send.
-* `protocol.py` defines the messages, and `files.py` the sockets and locks.
+* `client.py` finds the right agent, `launch.py` starts it, and `connections.py` makes the calls.
 
-A worker imports neither trio nor the gossip protocol, and starts no thread.
+In the agent:
+
+* `process.py` has the entry points, and `agent.py` starts, replaces and stops the node.
+* `lifetime.py` decides when to exit, and `storage.py` looks after the data directory.
+* `server.py` runs the workers' operations, in the threads of `acceptor.py`.
+
+In both: `protocol.py` defines the messages, `files.py` the sockets and locks, and `inheritance.py`
+reads the state of a process.
 """

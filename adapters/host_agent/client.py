@@ -1,110 +1,147 @@
-"""A worker's connections to its agent.
-
-A *worker* is a process of a web application or a task queue that runs no node itself. It sends its
-operations over a Unix socket to the *host agent*: one background process per application and host,
-which stores the data of all workers. A worker that finds no agent starts one.
-
-The client takes no mutex and starts no thread. Each call has a connection to itself, so threads,
-greenlets, asyncio tasks and signal handlers can all make calls. A connection closes when it is
-garbage-collected.
+"""Finds or starts the agent that may serve this worker.
 
 A process *registers* as a worker by holding a shared file lock, which keeps the agent running. Each
 connection begins with the worker's `Launch` record, which describes how to start an agent with the
 worker's settings. The agent uses it to replace itself when the settings change.
+
+A worker with a data directory uses the agent of that directory, and starts it if necessary. As long
+as the directory has no data and the worker has nothing to save there, the worker is a *guest* of a
+running main agent instead. A reload with a new `data_dir` thus needs no second agent.
 """
 
 from __future__ import annotations
 
-import logging
+import atexit
+import math
 import os
-import socket
+import threading
 import time
-from collections.abc import Sequence
-from contextlib import suppress
-from threading import get_native_id
-from typing import Any
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from glob import escape, glob
+from typing import Any, ClassVar
 from weakref import WeakSet
 
 from coterie.adapters.host_agent import files
-from coterie.adapters.host_agent.launch import START_TIMEOUT_SECONDS, Launch
+from coterie.adapters.host_agent.connections import (
+    MAX_ATTEMPTS,
+    TICK_SECONDS,
+    Connections,
+    SilenceError,
+    exchange,
+    exchange_async,
+    unwrap,
+)
+from coterie.adapters.host_agent.launch import START_TIMEOUT_SECONDS, Launch, enabled_log
 from coterie.adapters.host_agent.protocol import (
-    RECEIVE_BYTES,
+    DESCRIBE,
+    FLUSH,
     SEND_FLAGS,
     Channel,
-    Status,
-    decode_error,
     encode,
     monotonic,
 )
+from coterie.adapters.host_agent.settings import embedded_config
 from coterie.node.configuration.config import Config
-from coterie.node.errors import CallTimeout, NodeError, StartError
+from coterie.node.errors import ConfigError, NodeError, StartError, TransientConfigError
 from coterie.node.logs.events import log_event
-from coterie.node.process_family import as_service_user
+from coterie.node.process_family import as_service_user, when_worker_is_set_up
+from coterie.node.storage.file_owners import ROOT, describe_user
 from coterie.node.unix import register_at_fork
-
-log = logging.getLogger("coterie")
-
-RESPONSE_TIMEOUT_SECONDS = 10.0
-"""How long the agent may be unresponsive. An agent that is working says so every second."""
 
 RETRY_INTERVAL_SECONDS = 0.02
 
-MAX_ATTEMPTS = 3
-"""Maximum number of agents to which one request is sent."""
+IMPORT_WAIT_SECONDS = 15.0
+"""Maximum time that an import waits for the agent. gunicorn kills a worker that boots for 30 s."""
 
-MAX_IDLE_CONNECTIONS = 32
+IMPORT_WAIT_TICKS = 3
+"""How long an import waits for an agent that is unresponsive."""
 
+SERVICE_WAIT_SECONDS = 60.0
+"""How long after the exit of a service the workers wait for its restart."""
 
-class NotAppliedError(ConnectionError):
-    """The connection has ended, and the agent has certainly not applied the request."""
+STOP_SECONDS = 120.0
+"""How long a service may take to stop. By default, systemd kills it after 90 s."""
+
+LAUNCH_RETRY_SECONDS = 2.0
+"""How long calls repeat the error of an agent process that did not get as far as its socket."""
+
+READS = frozenset({"sessions.find", "limits.is_running", "limits.window", "limits.check_exact"})
+CACHE_READS = frozenset({"get", "find", "ttl", "keys"})
 
 
 class AgentClient:
     """Registers this process as a worker, and sends operations to the agent."""
 
+    is_service: ClassVar[bool] = False
+    """Whether this process imports the application only to run the agent itself."""
+
     def __init__(self, config: Config) -> None:
         assert config.application is not None
         self.config = config
+        self.launch = Launch.of_this_process(config)
+        self.connections = Connections(config.application)
         self._application = config.application
-        self._launch = Launch.of_this_process(config)
-        self._idle: list[Channel] = []
-        self._pid = os.getpid()
-        """The process to which the connections in `_idle` belong."""
-        self._has_connected = False
-        kind = files.WORKERS + self._launch.fingerprint
-        self._registration = files.MirroredLock(self._application, kind, is_shared=True)
+        self._created_at = time.time()
+        self._user = os.geteuid()
+        """The user as whom this process has registered."""
+        self._registration = self._new_registration()
+        self._has_started = self._has_connected = self._is_exiting = self._is_closed = False
+        self._is_guest = False
+        self._launch_failure: tuple[float, Exception] | None = None
+        self._watching_pid = 0
         # A process that never uses an adapter must not fail. The first call reports the error.
         with suppress(StartError, OSError), as_service_user():
             self._register()
-            self._announce()
+            # Tell a running agent how to start its successor, in case no worker makes a call.
+            if (channel := connect_to_agent(self._application)) is not None:
+                channel.sock.sendall(encode([self.launch]), SEND_FLAGS)
         _clients.add(self)
 
-    def _register(self) -> None:
-        # The agent briefly locks the files when it looks for workers.
-        for _ in range(MAX_ATTEMPTS):
-            if self._registration.acquire():
-                return
-            time.sleep(RETRY_INTERVAL_SECONDS)
-
-    def _announce(self) -> None:
-        """Tell a running agent how to start its successor, in case no worker makes a call."""
-        if (channel := connect_to_agent(self._application)) is not None:
-            with channel.sock:
-                channel.sock.sendall(encode([self._launch]), SEND_FLAGS)
+    @property
+    def is_root_among_others(self) -> bool:
+        """Whether this process is root, and its agent runs as the user of `gunicorn --user`."""
+        return self._user != ROOT and os.geteuid() == ROOT
 
     def start(self) -> None:
-        """Start the agent, unless this client has reached an agent before."""
-        if not self._has_connected:
-            self._release(self._connect())
+        """Start the agent when the first adapter is created. Raise only for wrong settings.
+
+        An error during an import would make gunicorn exit for good, even if its cause passes.
+        """
+        if self._has_started or self._has_connected or self.is_service:
+            return
+        try:
+            self._connect(deadline=monotonic() + IMPORT_WAIT_SECONDS)
+        except (NodeError, OSError) as error:
+            is_wrong = isinstance(error, ConfigError) and not isinstance(
+                error, TransientConfigError
+            )
+            if is_wrong or isinstance(error.__cause__, NotADirectoryError | FileExistsError):
+                raise
+            event = log_event("host_agent.unavailable", "reason")
+            enabled_log().warning("the coterie host agent is unavailable: %s", error, extra=event)
+        self._has_started = True
 
     def close(self) -> None:
         """Stop counting as a worker."""
-        self.drop_connections()
+        self._is_closed = True
+        _clients.discard(self)
+        self.connections.drop_idle()
         self._registration.release()
 
-    def drop_connections(self) -> None:
-        """Close the idle connections."""
-        self._idle, self._pid = [], os.getpid()
+    def embedded_config(self) -> Config:
+        """Return the settings for a node in this process that joins the agent's cluster."""
+        self._connect()
+        config = embedded_config(replace(self.config, data_dir=self.launch.data_dir))
+        # A container that shares only the volume with the agent has no other way to find it.
+        with as_service_user():
+            if connect_to_agent(self._application) is None:
+                channel = connect_to_agent(self._application, self.launch.data_dir)
+                if channel is not None and (agent := ask(channel, DESCRIBE)):
+                    config = replace(config, join=[*config.join, *agent["addresses"]])
+        return config
 
     # Calls.
 
@@ -113,213 +150,262 @@ class AgentClient:
 
         Raises:
             CallTimeout: The agent is unresponsive.
-            NodeError: The agent exited during the call, and `may_retry` is false.
+            NodeError: The agent cannot start. Or it exited during the call, and `may_retry` is
+                false.
         """
-        request = encode((operation, arguments))
-        for _ in range(MAX_ATTEMPTS):
-            channel = self._take_idle() or self._connect()
-            try:
-                response = _exchange(channel, request)
-            except BaseException as error:  # noqa: BLE001
-                self._on_failure(channel, error, may_retry=may_retry)
-            else:
-                self._release(channel)
-                return _unwrap(response)
-        raise self._exited_error()
+        self._drop_unfit_connections(operation, arguments)
+        connect = partial(self._connect, operation, arguments)
+        result = self.connections.call(encode((operation, arguments)), connect, may_retry=may_retry)
+        if self._is_exiting:
+            self.flush()
+        return result
 
     async def call_async(self, operation: str, arguments: Sequence[Any], *, may_retry: bool) -> Any:
         """Run `operation` like `call`, without blocking the asyncio event loop."""
+        self._drop_unfit_connections(operation, arguments)
         request = encode((operation, arguments))
-        for _ in range(MAX_ATTEMPTS):
-            channel = self._take_idle() or await self._connect_async()
-            try:
-                response = await _exchange_async(channel, request)
-            except BaseException as error:  # noqa: BLE001
-                self._on_failure(channel, error, may_retry=may_retry)
-            else:
-                self._release(channel)
-                return _unwrap(response)
-        raise self._exited_error()
+        connect = partial(self._connect_async, operation, arguments)
+        return await self.connections.call_async(request, connect, may_retry=may_retry)
 
-    def _on_failure(self, channel: Channel, error: BaseException, *, may_retry: bool) -> None:
-        """Discard `channel`, and raise unless the request can be sent again."""
-        # Otherwise the next call would read the response to this request.
-        channel.sock.close()
-        if isinstance(error, TimeoutError):
-            raise self._timeout_error() from None
-        if not isinstance(error, ConnectionError):
-            raise error
-        self.drop_connections()
-        if not may_retry and not isinstance(error, NotAppliedError):
-            raise self._exited_error() from None
+    def _drop_unfit_connections(self, operation: str, arguments: Sequence[Any]) -> None:
+        if self._is_guest and not self._may_be_guest(operation, arguments):
+            self._is_guest = False
+            self.connections.drop_idle()
+        if self._user != os.geteuid() and not self.is_root_among_others:
+            self.connections.drop_idle()
 
-    def _exited_error(self) -> NodeError:
-        return NodeError(
-            f"the host agent of {self._application!r} exited during a call",
-            why="the call may have been applied; the next call starts a new agent",
-        )
+    def flush(self) -> None:
+        """Wait until the agent has all changes on its disk. Call this when the process exits.
 
-    def _timeout_error(self) -> CallTimeout:
-        return CallTimeout(
-            f"the host agent of {self._application!r} is not responding",
-            why=f"no response within {RESPONSE_TIMEOUT_SECONDS:g} s; a write may have been applied",
-            remedy="resume or kill the process that `pgrep -af coterie-host-agent` shows",
-        )
-
-    # Connections.
-
-    def _take_idle(self) -> Channel | None:
-        # uWSGI forks without running Python's fork handlers.
-        if self._pid != os.getpid():
-            self.drop_connections()
-        try:
-            channel = self._idle.pop()
-        except IndexError:
-            return None
-        # A socket of gevent works only in the native thread that has created it.
-        if hasattr(channel.sock, "hub") and channel.thread != get_native_id():
-            return None
-        return channel
-
-    def _release(self, channel: Channel) -> None:
-        if len(self._idle) < MAX_IDLE_CONNECTIONS:
-            self._idle.append(channel)
-
-    @as_service_user()
-    def _connect(self) -> Channel:
-        """Return a new connection to an agent that has started. Start the agent if necessary."""
-        self._register()
-        # A start may take long, but an agent that holds its lock without listening is frozen.
-        began_at = progressed_at = monotonic()
-        while monotonic() < began_at + START_TIMEOUT_SECONDS:
-            if (channel := connect_to_agent(self._application)) is not None:
-                try:
-                    response = _exchange(channel, encode(self._launch))
-                except BaseException as error:  # noqa: BLE001
-                    self._on_failure(channel, error, may_retry=True)
-                else:
-                    _unwrap(response)
-                    self._has_connected = True
-                    return channel
-            if channel is not None or self._launch_unless_running():
-                progressed_at = monotonic()
-            elif monotonic() > progressed_at + RESPONSE_TIMEOUT_SECONDS:
-                raise self._timeout_error()
-            time.sleep(RETRY_INTERVAL_SECONDS)
-        problem = f"the host agent has not started within {START_TIMEOUT_SECONDS:g} s"
-        raise StartError(problem, remedy="repeat the call later")
-
-    async def _connect_async(self) -> Channel:
-        """Connect like `_connect`, but use a thread only if the agent has to be started.
-
-        In the executor's queue, the timeouts of a frozen agent would add up.
+        The agent dies with its container, which ends as soon as its main process has exited.
         """
+        self._is_exiting = True
+        if self.launch.data_dir is None or self.is_service:
+            return
+        ticks = self.connections.ticks if self._has_connected else IMPORT_WAIT_TICKS
+        with suppress(NodeError, OSError, SilenceError):
+            if (channel := connect_to_agent(self._application, self.launch.data_dir)) is not None:
+                exchange(channel, encode((FLUSH, [])), ticks)
+
+    # Finding the agent.
+
+    def _connect(
+        self, operation: str = "", arguments: Sequence[Any] = (), deadline: float = math.inf
+    ) -> Channel:
+        """Return a new connection to an agent that has started. Start the agent if necessary.
+
+        At `deadline`, give up waiting for an agent that is still starting.
+        """
+        with self._connecting():
+            return self._wait_for_agent(operation, arguments, deadline)
+
+    async def _connect_async(self, operation: str, arguments: Sequence[Any]) -> Channel:
+        """Connect like `_connect`, but use a thread only if the agent is not listening."""
         import asyncio
 
-        self._register()
-        if (channel := connect_to_agent(self._application)) is not None:
+        with self._connecting():
+            channel = self._find_agent(operation, arguments)
+        if channel is not None:
             try:
-                response = await _exchange_async(channel, encode(self._launch))
+                response = await exchange_async(
+                    channel, encode(self.launch), self.connections.ticks
+                )
             except BaseException as error:  # noqa: BLE001
-                self._on_failure(channel, error, may_retry=True)
+                self.connections.on_failure(channel, error, may_retry=True)
             else:
-                _unwrap(response)
-                self._has_connected = True
-                return channel
-        return await asyncio.to_thread(self._connect)
+                return self._accept(channel, response)
+        return await asyncio.to_thread(self._connect, operation, arguments)
+
+    @contextmanager
+    def _connecting(self) -> Iterator[None]:
+        self.watch()
+        try:
+            with as_service_user():
+                self._register()
+                self._refuse_sudo()
+                yield
+        except OSError as error:
+            if error.errno is None:
+                raise
+            raise NodeError("cannot connect to the host agent", why=str(error)) from None
+
+    def _accept(self, channel: Channel, response: list[Any]) -> Channel:
+        """Return `channel`, unless the agent has responded to the `Launch` record with an error."""
+        unwrap(response)
+        self._has_connected = True
+        return channel
+
+    def _wait_for_agent(self, operation: str, arguments: Sequence[Any], deadline: float) -> Channel:
+        ticks = self.connections.ticks if deadline == math.inf else IMPORT_WAIT_TICKS
+        silent_seconds = waited_seconds = 0.0
+        while waited_seconds < START_TIMEOUT_SECONDS and monotonic() < deadline:
+            if channel := self._find_agent(operation, arguments) or self._find_old_agent(ticks):
+                try:
+                    response = exchange(channel, encode(self.launch), ticks, deadline)
+                except BaseException as error:  # noqa: BLE001
+                    self.connections.on_failure(channel, error, may_retry=True)
+                    waited_seconds = 0
+                else:
+                    return self._accept(channel, response)
+            elif self._awaits_service():
+                if deadline != math.inf:
+                    raise StartError("`coterie host-agent` is not running")
+            elif self._launch_unless_running():
+                ticks = self.connections.ticks
+                waited_seconds += RETRY_INTERVAL_SECONDS
+            # An agent that holds its lock without listening is frozen.
+            elif (silent_seconds := silent_seconds + RETRY_INTERVAL_SECONDS) > ticks * TICK_SECONDS:
+                raise self.connections.timeout_error()
+            time.sleep(RETRY_INTERVAL_SECONDS)
+        raise StartError("the host agent has not started in time", remedy="repeat the call later")
+
+    def _find_agent(self, operation: str, arguments: Sequence[Any]) -> Channel | None:
+        """Connect to a running agent that may serve `operation`."""
+        data_dir = self.launch.data_dir
+        if (channel := connect_to_agent(self._application, data_dir)) or data_dir is None:
+            return channel
+        if self._may_be_guest(operation, arguments):
+            channel = connect_to_agent(self._application)
+            self._is_guest |= channel is not None
+            return channel
+        return None
+
+    def _find_old_agent(self, ticks: int) -> Channel | None:
+        """Connect to an agent of 0.6.0 if the data directory is in use.
+
+        Such an agent has no socket for its directory, and does not describe itself.
+        """
+        data_dir = self.launch.data_dir
+        locks = [] if data_dir is None else glob(f"{escape(data_dir)}/[0-9]*.lock")
+        if not any(map(files.is_locked, locks)):
+            return None
+        channel = connect_to_agent(self._application)
+        try:
+            is_old = channel is not None and ask(channel, DESCRIBE, ticks) is None
+        except SilenceError:
+            raise self.connections.timeout_error() from None
+        return connect_to_agent(self._application) if is_old else None
+
+    def _may_be_guest(self, operation: str, arguments: Sequence[Any]) -> bool:
+        """Return whether the directory has no data, and `operation` cannot add any."""
+        data_dir = self.launch.data_dir
+        if data_dir is None or files.has_database(data_dir):
+            return False
+        if operation == "cache":
+            is_read = all(method in CACHE_READS for method, *_ in arguments[-1])
+        else:
+            is_read = not operation or operation in READS
+        return is_read or not files.can_write_to(data_dir)
+
+    def _awaits_service(self) -> bool:
+        """Return whether a service should be this worker's agent, but is not listening."""
+        if self.is_service or connect_to_agent(self._application) is not None:
+            return False
+        paths = files.paths_for(self._application, files.SERVICE, self.launch.data_dir)
+        return files.seconds_since_touch(paths) < SERVICE_WAIT_SECONDS
 
     def _launch_unless_running(self) -> bool:
         """Start the agent, unless another process is starting it. Return False if an agent runs."""
-        start_lock = files.MirroredLock(self._application, files.START_LOCK)
-        agent_lock = files.MirroredLock(self._application, files.AGENT_LOCK)
+        application, data_dir = self._application, self.launch.data_dir
+        if self._launch_failure is not None and monotonic() < self._launch_failure[0]:
+            raise self._launch_failure[1].with_traceback(None)
+        start_lock = files.MirroredLock(application, files.START_LOCK)
         try:
             if not start_lock.acquire():
                 return True
-            is_running = not agent_lock.acquire()
-            agent_lock.release()
-            if is_running or not self._launch.run():
+            is_second = data_dir is not None and connect_to_agent(application) is not None
+            locks = files.paths_for(application, files.AGENT_LOCK, data_dir, is_main=not is_second)
+            if any(map(files.is_locked, locks)):
                 return False
+            stopped = files.seconds_since_touch(files.paths_of(application, files.STOPPED))
+            may_be_stopping = stopped < min(STOP_SECONDS, time.time() - self._created_at)
+            launch = self.launch.with_data_dir(self.config)
+            try:
+                has_started = launch._replace(may_be_stopping=may_be_stopping).run()
+            except NodeError as error:
+                self._launch_failure = monotonic() + LAUNCH_RETRY_SECONDS, error
+                raise
         finally:
             start_lock.release()
-        if self._has_connected:
-            log.warning(
+        if has_started and self._has_connected and not is_second:
+            enabled_log().warning(
                 "the coterie host agent of %r had exited, and has been restarted",
-                self._application,
+                application,
                 extra=log_event("host_agent.restarted", "application"),
             )
-        return True
+        return has_started
+
+    # Users.
+
+    def _new_registration(self) -> files.MirroredLock:
+        kind = files.WORKERS + self.launch.fingerprint
+        return files.MirroredLock(self._application, kind, is_shared=True)
+
+    def _register(self) -> None:
+        """Register with the user and the limits that this process has now."""
+        previous, self.launch = self.launch, self.launch.updated()
+        previous_user, self._user = self._user, os.geteuid()
+        if previous_user != self._user or previous.fingerprint != self.launch.fingerprint:
+            # Root's agent must make way, even if the parent of this process is still root.
+            self._registration.release(for_all_forks=previous_user == ROOT != self._user)
+            self._registration = self._new_registration()
+            self._has_connected &= previous_user == self._user
+        # The agent briefly locks the files when it looks for workers.
+        for _ in range(MAX_ATTEMPTS):
+            if self._registration.acquire():
+                return
+            time.sleep(RETRY_INTERVAL_SECONDS)
+
+    def _refuse_sudo(self) -> None:
+        """Keep `sudo manage.py` from reporting success for changes to an empty store of root."""
+        is_under_sudo = self._user == ROOT and {"SUDO_UID", "SUDO_USER"} & os.environ.keys()
+        if not is_under_sudo or self._has_connected:
+            return
+        if (user := files.other_user_with_agent(self._application)) is not None:
+            raise StartError(
+                f"the host agent of {self._application!r} runs as {describe_user(user)}",
+                why="root does not trust the values of another user",
+                remedy=f"run the command with `sudo -u '#{user}'`",
+            )
+
+    # The probes.
+
+    def watch(self) -> None:
+        """Keep an agent with `health` running, because no request comes until the probe passes."""
+        if self.config.health is None or self.is_service or self._watching_pid == os.getpid():
+            return
+        with as_service_user() as is_master:
+            # A thread would not know that it must act as the user of gunicorn's workers.
+            if is_master:
+                return
+        self._watching_pid = os.getpid()
+        with suppress(RuntimeError):
+            threading.Thread(target=self._restart_agent, name="coterie", daemon=True).start()
+
+    def _restart_agent(self) -> None:
+        while not self._is_closed and not self._is_exiting:
+            with suppress(Exception):
+                channel = connect_to_agent(self._application) or self._find_agent("", ())
+                if channel is None:
+                    self._connect(deadline=monotonic() + IMPORT_WAIT_SECONDS)
+                else:
+                    # This returns when the agent exits.
+                    channel.sock.settimeout(None)
+                    channel.sock.recv(1)
+            time.sleep(TICK_SECONDS)
 
 
-def connect_to_agent(application: str) -> Channel | None:
-    """Return a connection to the agent of `application`, or None if no agent is listening."""
-    for path in files.paths_of(application, files.SOCKET):
-        channel = Channel(socket.socket(socket.AF_UNIX))
-        channel.sock.settimeout(RESPONSE_TIMEOUT_SECONDS)
-        with suppress(OSError):
-            channel.sock.connect(str(path))
-            return channel
+def connect_to_agent(application: str, data_dir: str | None = None) -> Channel | None:
+    """Connect to the agent of `data_dir`, or else to the main agent, if that agent is listening."""
+    sock = files.connect(files.paths_of(application, files.SOCKET, data_dir), TICK_SECONDS)
+    return None if sock is None else Channel(sock)
+
+
+def ask(channel: Channel, command: str, ticks: int = IMPORT_WAIT_TICKS) -> Any:
+    """Return the result of `command`, or None if the agent has exited or is of release 0.6.0."""
+    with suppress(ConnectionError):
+        return unwrap(exchange(channel, encode((command, [])), ticks))
     return None
-
-
-def _exchange(channel: Channel, request: bytes) -> list[Any]:
-    """Send `request`, and return the final response."""
-    try:
-        channel.sock.sendall(request, SEND_FLAGS)
-    except ConnectionError:
-        _log_last_warnings(channel)
-        raise NotAppliedError from None
-    while not _handle_response(response := channel.receive()):
-        pass
-    return response
-
-
-async def _exchange_async(channel: Channel, request: bytes) -> list[Any]:
-    import asyncio
-
-    loop, sock = asyncio.get_running_loop(), channel.sock
-    sock.settimeout(0)
-    try:
-        async with asyncio.timeout(RESPONSE_TIMEOUT_SECONDS):
-            await loop.sock_sendall(sock, request)
-    except ConnectionError:
-        _log_last_warnings(channel)
-        raise NotAppliedError from None
-    while True:
-        while (response := channel.take_message()) is None:
-            async with asyncio.timeout(RESPONSE_TIMEOUT_SECONDS):
-                channel.feed(await loop.sock_recv(sock, RECEIVE_BYTES))
-        if _handle_response(response):
-            sock.settimeout(RESPONSE_TIMEOUT_SECONDS)
-            return response
-
-
-def _log_last_warnings(channel: Channel) -> None:
-    """Log the warnings that the agent has sent before its exit, which may give the reason."""
-    with suppress(OSError):
-        while not _handle_response(channel.receive()):
-            pass
-
-
-def _handle_response(response: list[Any]) -> bool:
-    """Log the warnings in `response`, and return whether it ends the call.
-
-    Raises:
-        NotAppliedError: The agent is exiting.
-    """
-    status, _value, warnings = response
-    for level, text, event, fields in warnings:
-        log.log(level, "coterie host agent: %s", text, extra=log_event(event, **fields))
-    if status == Status.CLOSING:
-        raise NotAppliedError
-    return bool(status != Status.WORKING)
-
-
-def _unwrap(response: list[Any]) -> Any:
-    """Return the result in a final `response`, or raise its error."""
-    status, value, _warnings = response
-    if status == Status.ERROR:
-        raise decode_error(*value)
-    return value
 
 
 _clients: WeakSet[AgentClient] = WeakSet()
@@ -328,7 +414,15 @@ _clients: WeakSet[AgentClient] = WeakSet()
 def _after_fork() -> None:
     # A daemon closes its descriptors after the fork, so a later close could hit another file.
     for client in _clients:
-        client.drop_connections()
+        client.connections.reset()
+        if client.config.health is not None:
+            when_worker_is_set_up(client.watch)
+
+
+@atexit.register
+def _flush_all() -> None:
+    for client in [*_clients]:
+        client.flush()
 
 
 register_at_fork(after_in_child=_after_fork)

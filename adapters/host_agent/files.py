@@ -1,13 +1,21 @@
-"""The files through which the workers of an application find, start and retain their agent.
+"""The files through which the workers of an application find, start and retain their agents.
 
-    agent-N.sock         the agent's socket
-    agent-N.lock         locked by the agent for as long as it runs
+    agent-N.sock         the main agent's socket
+    agent-N.lock         locked by the main agent for as long as it runs
     agent-N.start        locked by the process that is starting an agent
     agent-N.workers-F    has a shared lock from each worker with the fingerprint F
+    agent-N.service      modified twice a second while a service runs
+    agent-N.stopped      modified when an agent has exited after SIGTERM
+    agent-N.snapshot     the data that such an agent has left for its successor
 
-N identifies the network namespace, and F is a hash of a worker's settings and version of coterie.
-The files are mirrored in all of the application's runtime directories, because a process may see
-only some of them. Only the current user can access those directories.
+N identifies the network namespace. The files are mirrored in all of the application's runtime
+directories, because a process may see only some of them. Only the current user can access those
+directories.
+
+The agent of a data directory has a further socket and a further lock. Their names contain a hash of
+the directory's device and inode, because links and mounts give a directory many paths, and one path
+may lead to another directory in each container. These files are also mirrored in the data directory
+itself, which may be all that two containers share.
 
 Counting connections would not tell the agent whether it has workers. After the reload of an idle
 site, no worker has connected yet, so the agent would exit and take the sessions with it. A worker
@@ -17,21 +25,40 @@ therefore locks its file as soon as it calls `use`, and forked workers inherit t
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+import socket
+import struct
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from glob import glob
 from pathlib import Path
 
+from coterie.adapters.host_agent.settings import digest
 from coterie.node.errors import StartError
-from coterie.node.local_group.runtime_dirs import group_directories, make_private, network_namespace
+from coterie.node.local_group.runtime_dirs import (
+    SHARED_DIRS,
+    directory_name,
+    group_directories,
+    make_private,
+    network_namespace,
+)
+from coterie.node.storage.file_owners import open_private
 from coterie.node.unix import fcntl
 
 SOCKET, AGENT_LOCK, START_LOCK, WORKERS = "sock", "lock", "start", "workers-"
+SERVICE, STOPPED, SNAPSHOT = "service", "stopped", "snapshot"
+
+MAX_SOCKET_PATH_BYTES = 100
+
+PEER_CREDENTIALS = struct.Struct("iII")
 
 
-def paths_of(application: str, kind: str) -> list[Path]:
-    """Return the path of the file `kind` in each usable runtime directory.
+def paths_of(application: str, kind: str, data_dir: str | None = None) -> list[Path]:
+    """Return all paths of the file `kind`, which is that of `data_dir` if a directory is given.
 
     Raises:
-        StartError: No directory is usable.
+        StartError: No runtime directory is usable.
     """
     directories: dict[object, Path] = {}
     problems = []
@@ -48,11 +75,127 @@ def paths_of(application: str, kind: str) -> list[Path]:
             why="; ".join(problems),
             remedy="set XDG_RUNTIME_DIR to a directory that only this user can write to",
         )
-    name = f"agent-{network_namespace()}.{kind}"
-    return [directory / name for directory in directories.values()]
+    if data_dir is None:
+        return [each / f"agent-{network_namespace()}.{kind}" for each in directories.values()]
+    if (identity := identity_of(data_dir)) is None:
+        return []
+    owner = application, os.geteuid(), network_namespace()
+    paths = [each / f"agent-{digest((owner, identity))}.{kind}" for each in directories.values()]
+    # Only Linux has containers, and only there does `connect` check who owns the socket.
+    if sys.platform == "linux":
+        paths.append(Path(data_dir, f"agent-{digest(owner)}.{kind}"))
+    return paths
 
 
-def identity_of(file: Path | int) -> tuple[int, int] | None:
+def paths_for(
+    application: str, kind: str, data_dir: str | None, *, is_main: bool = True
+) -> list[Path]:
+    """Return the paths of the file `kind` for an agent that may have `data_dir`, and may be main.
+
+    The paths of the directory come first. A worker that has found the main agent's socket can then
+    rely on finding the socket of that agent's directory.
+    """
+    own = [] if data_dir is None else paths_of(application, kind, data_dir)
+    return own + (paths_of(application, kind) if is_main else [])
+
+
+def touch(paths: list[Path]) -> None:
+    """Create or modify the files at `paths`, where that is possible."""
+    for path in paths:
+        with suppress(OSError), open(path, "ab", opener=open_unless_link) as file:
+            os.utime(file.fileno())
+
+
+def seconds_since_touch(paths: list[Path]) -> float:
+    """Return the age of the newest file at `paths`, or infinity if there is none."""
+    ages = [float("inf")]
+    for path in paths:
+        with suppress(OSError):
+            # The clock may have been set back.
+            ages.append(abs(time.time() - path.stat().st_mtime))
+    return min(ages)
+
+
+def remove(paths: list[Path]) -> None:
+    """Delete the files at `paths`, where that is possible."""
+    for path in paths:
+        with suppress(OSError):
+            path.unlink()
+
+
+def open_unless_link(path: str, flags: int) -> int:
+    """Open a private file. Root may be using a data directory whose owner has put a link there."""
+    return open_private(path, flags | os.O_NOFOLLOW)
+
+
+def is_locked(path: Path | str) -> bool:
+    """Return whether a process has an exclusive lock on the file `path`."""
+    with suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+def has_database(data_dir: str) -> bool:
+    """Return whether `data_dir` holds data, or may hold data that this user cannot see."""
+    try:
+        names = os.listdir(data_dir)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    except OSError:
+        return True
+    return any(name.isdecimal() or name == "state.db" for name in names)
+
+
+def can_write_to(data_dir: str) -> bool:
+    """Return whether this user may create `data_dir`, or files in it."""
+    nearest = next(path for path in (data_dir, *Path(data_dir).parents) if os.path.exists(path))
+    return os.path.isdir(nearest) and os.access(nearest, os.W_OK | os.X_OK, effective_ids=True)
+
+
+def other_user_with_agent(application: str) -> int | None:
+    """Return another user who runs an agent of `application`, if this process can see any."""
+    name = f"{directory_name(application)}/agent-{network_namespace()}.{AGENT_LOCK}"
+    for parent in (*(f"{base}/coterie-*" for base in SHARED_DIRS), "/run/user/*/coterie"):
+        for path in filter(is_locked, glob(f"{parent}/{name}")):
+            with suppress(OSError):
+                if (user := os.stat(path).st_uid) != os.geteuid():
+                    return user
+    return None
+
+
+@contextmanager
+def socket_address(path: Path) -> Iterator[str]:
+    """Yield an address for the socket file `path`, even if the path is too long for an address."""
+    if len(bytes(path)) <= MAX_SOCKET_PATH_BYTES or sys.platform != "linux":
+        yield str(path)
+        return
+    directory = os.open(path.parent, os.O_PATH)
+    try:
+        yield f"/proc/self/fd/{directory}/{path.name}"
+    finally:
+        os.close(directory)
+
+
+def connect(paths: list[Path], timeout: float) -> socket.socket | None:
+    """Connect to the first of `paths` at which a process of this user listens."""
+    for path in paths:
+        sock = socket.socket(socket.AF_UNIX)
+        sock.settimeout(timeout)
+        with suppress(OSError), socket_address(path) as address:
+            sock.connect(address)
+            if sys.platform != "linux":
+                return sock
+            peer = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER_CREDENTIALS.size)
+            if PEER_CREDENTIALS.unpack(peer)[1] == os.geteuid():
+                return sock
+        sock.close()
+    return None
+
+
+def identity_of(file: Path | str | int) -> tuple[int, int] | None:
     """Return the device and the inode of `file`, or None if it does not exist."""
     try:
         status = os.stat(file)
@@ -66,7 +209,7 @@ class OpenFile:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        self._descriptor = open_unless_link(str(path), os.O_RDWR | os.O_CREAT)
         self._identity = identity_of(self._descriptor)
 
     @property
@@ -76,11 +219,18 @@ class OpenFile:
 
     def flock(self, operation: int) -> bool:
         """Apply `operation`, and return False if another process has a conflicting lock."""
+        if self._identity != identity_of(self._descriptor):
+            return False
         try:
             fcntl.flock(self._descriptor, operation | fcntl.LOCK_NB)
         except BlockingIOError:
             return False
         return True
+
+    def write(self, content: bytes) -> None:
+        """Overwrite the start of the file, unless the disk is full."""
+        with suppress(OSError):
+            os.pwrite(self._descriptor, content, 0)
 
     def close(self) -> None:
         """Close the descriptor. A forked child that has inherited it keeps the lock."""
@@ -89,40 +239,46 @@ class OpenFile:
 
 
 class MirroredLock:
-    """A lock on the file `kind` in all runtime directories."""
+    """A lock on all paths of the file `kind`. See `paths_of`."""
 
-    def __init__(self, application: str, kind: str, *, is_shared: bool = False) -> None:
-        self._application = application
-        self._kind = kind
+    def __init__(
+        self, application: str, kind: str, data_dir: str | None = None, *, is_shared: bool = False
+    ) -> None:
+        self._name = application, kind, data_dir
         self._operation = fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX
-        self._files: dict[Path, OpenFile] = {}
+        self.files: dict[Path, OpenFile] = {}
 
     @property
     def is_intact(self) -> bool:
         """Whether none of the locked files has been deleted."""
-        return all(file.is_current for file in self._files.values())
+        return all(file.is_current for file in [*self.files.values()])
 
     def acquire(self) -> bool:
         """Lock the files, including any that were deleted. Return False if one of them is taken."""
-        for path in paths_of(self._application, self._kind):
-            if (held := self._files.get(path)) is not None and held.is_current:
-                continue
-            if (stale := self._files.pop(path, None)) is not None:
-                stale.close()
+        for path, file in [*self.files.items()]:
+            if not file.is_current:
+                self._close(path)
+        for path in paths_of(*self._name):
             # A full directory does no harm while another directory works.
             with suppress(OSError):
-                file = OpenFile(path)
-                if not (file.flock(self._operation) and file.is_current):
-                    file.close()
+                if (held := self.files.get(path)) is None:
+                    held = self.files[path] = OpenFile(path)
+                if not (held.flock(self._operation) and held.is_current):
+                    self._close(path)
                     return False
-                self._files[path] = file
         return True
 
-    def release(self) -> None:
-        """Release the lock. Forked children keep only a shared lock."""
-        while self._files:
-            _, file = self._files.popitem()
-            if self._operation == fcntl.LOCK_EX:
+    def _close(self, path: Path) -> None:
+        with suppress(KeyError):
+            self.files.pop(path).close()
+
+    def release(self, *, for_all_forks: bool = False, should_delete: bool = False) -> None:
+        """Release the lock. By default, the parent and the children keep a shared lock."""
+        while self.files:
+            _, file = self.files.popitem()
+            if should_delete and file.is_current:
+                remove([file.path])
+            if for_all_forks or self._operation == fcntl.LOCK_EX:
                 file.flock(fcntl.LOCK_UN)
             file.close()
 

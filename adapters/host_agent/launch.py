@@ -1,37 +1,41 @@
 """Starts an agent process, on behalf of a worker or of the agent that it replaces.
 
-A *host agent* is a background process that runs one node for all *workers* of an application on a
-host, such as the processes of a web server. A worker starts the agent if none is running.
-
 Each worker also sends the agent a `Launch` record. Once all workers have other settings or another
 version of coterie, as after a deployment, the agent stops its node and uses such a record to start
-its *successor*. If the two do not share a data directory, the successor gets the data of its
+its successor. If the two do not share a data directory, the successor gets the data of its
 predecessor as a *snapshot* file.
 
-The new process reports the outcome of its start on standard output, as a pickle: True if it serves
-requests, False if it has found another agent, or an encoded error.
+The new process reports the outcome of its start on standard output, as a pickle: True if it has
+started, False if it has found another agent, or an encoded error. A successor reports once its node
+runs. Any other agent reports as soon as it listens, and the workers then wait on its socket.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import pickle
 import shutil
 import subprocess
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import BinaryIO, NamedTuple
+from io import BytesIO
+from pathlib import Path
+from typing import Any, BinaryIO, NamedTuple
 
-from coterie.adapters.host_agent.protocol import decode_error
-from coterie.adapters.host_agent.settings import fingerprint_of, real_data_dir
+from coterie.adapters.host_agent.inheritance import own_limits, own_surroundings
+from coterie.adapters.host_agent.protocol import ErrorUnpickler, decode_error
+from coterie.adapters.host_agent.settings import digest, digests_of, real_data_dir
 from coterie.node.configuration.config import Config
 from coterie.node.errors import StartError
+from coterie.node.logs.events import log_event
+from coterie.node.storage.file_owners import make_directory
+
+log = logging.getLogger("coterie")
 
 START_TIMEOUT_SECONDS = 60.0
-"""Maximum time to wait for a starting agent, which may be loading a large data directory."""
-
-SUCCESSOR_TIMEOUT_SECONDS = 600.0
-"""Maximum time for the start of a successor, which may have to merge a large snapshot."""
+"""Maximum time until a new agent listens. Loading the data comes afterward, and has no limit."""
 
 BOOTSTRAP = (
     "import pickle, signal, sys; signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals()); "
@@ -46,21 +50,44 @@ REPORT_PREFIX = b"\0coterie start report\0"
 """Separates the outcome of the start from anything else that the interpreter may print."""
 
 
+class Fingerprint(NamedTuple):
+    """The hashes in a worker's fingerprint. A worker of 0.6.0 has only the first."""
+
+    settings: str
+    """The settings and the version of coterie."""
+    data_dir: str = ""
+    """The path of the data directory."""
+    inheritance: str = ""
+    """The limits, the control groups and the mount namespace."""
+
+    @classmethod
+    def parse(cls, text: str) -> Fingerprint:
+        """Split the `fingerprint` of a `Launch` record."""
+        return cls(*text.split(".")[: len(cls._fields)])
+
+
 class Launch(NamedTuple):
     """Everything that is needed to start an agent for a worker.
 
     An agent receives this record from workers of the next release, and starts its successor with
-    it. A release may therefore only append fields.
+    it. A release may therefore only append fields, which need defaults.
     """
 
     fingerprint: str
-    """A hash of the settings and the version of coterie, which shows if an agent is outdated."""
     data_dir: str | None
     command: list[str]
     directory: str
     environment: dict[str, str]
     module_path: list[str]
     pickled_config: bytes
+    digests: dict[str, str] | None = None
+    """A hash of each setting, so that the agent can name the settings that differ from its own."""
+    limits: Sequence[int] = ()
+    pid: int = 0
+    created: Sequence[str] = ()
+    """The directories that were created for the new agent, from the outermost to `data_dir`."""
+    may_be_stopping: bool = False
+    """Whether the worker may belong to a service that is being stopped. See `lifetime.py`."""
 
     @classmethod
     def of_this_process(cls, config: Config) -> Launch:
@@ -70,22 +97,64 @@ class Launch(NamedTuple):
             directory = os.getcwd()
         # The last two arguments only identify the process in `ps`.
         label = "coterie-host-agent", ascii(config.application)[1:-1]
+        data_dir = real_data_dir(config)
         return cls(
-            fingerprint_of(config),
-            real_data_dir(config),
+            "",
+            data_dir,
             [_find_python(), "-P", "-c", BOOTSTRAP, *label],
             directory,
             dict(os.environ),
             [str(entry) for entry in sys.path],
             pickle.dumps(config),
-        )
+            digests_of(config, data_dir),
+        ).updated()
+
+    @classmethod
+    def parse(cls, fields: Sequence[Any]) -> Launch:
+        """Return the record with `fields`, to which a newer release may have appended more."""
+        return cls(*fields[: len(cls._fields)])
+
+    def updated(self) -> Launch:
+        """Return this record for the calling process, which may have forked or changed a limit."""
+        limits = own_limits()
+        parts = self.digests, self.data_dir, (limits, own_surroundings())
+        fingerprint = ".".join(map(digest, parts))
+        return self._replace(fingerprint=fingerprint, limits=limits, pid=os.getpid())
 
     def __repr__(self) -> str:
         # Error trackers record local variables, and the other fields have secrets.
         return f"<Launch {self.fingerprint}>"
 
+    def with_data_dir(self, config: Config) -> Launch:
+        """Create the data directory if it is missing, and return a record that notes this.
+
+        Raises:
+            StartError: The directory cannot be created.
+        """
+        if self.data_dir is None or os.path.isdir(self.data_dir):
+            return self
+        path = Path(self.data_dir)
+        missing = [
+            str(each) for each in (*reversed(path.parents), path) if not os.path.exists(each)
+        ]
+        try:
+            make_directory(path)
+        except OSError as error:
+            from coterie.node.storage.remedies import start_error
+
+            raise start_error(path, error) from error
+        if not os.path.isabs(config.data_dir or ""):
+            enabled_log().warning(
+                "created the data directory %s for the relative path %r; a process with another"
+                " working directory gets another data directory; try: use an absolute `data_dir`",
+                self.data_dir,
+                str(config.data_dir),
+                extra=log_event("host_agent.relative_path", "path", "setting"),
+            )
+        return self._replace(created=missing)
+
     def run(self, snapshot: BinaryIO | None = None, *, is_successor: bool = False) -> bool:
-        """Start the agent, and wait until it serves requests.
+        """Start the agent, and wait for its report.
 
         Args:
             snapshot: The data of the agent's predecessor.
@@ -95,15 +164,14 @@ class Launch(NamedTuple):
             False if the new process has found another agent, and has exited.
 
         Raises:
-            NodeError: The agent has failed to start. The error is that of the agent's node.
+            NodeError: The agent has failed to start.
         """
         descriptors = [] if snapshot is None else [snapshot.fileno()]
         # `BOOTSTRAP` assigns the first item to `sys.path`, and passes the others to `main`.
         arguments = [self.module_path, tuple(self), is_successor, *descriptors]
-        timeout = SUCCESSOR_TIMEOUT_SECONDS if is_successor else START_TIMEOUT_SECONDS
         try:
             # The process forks, so the agent is not a child that the worker would have to reap. The
-            # agent closes the pipes when it has started.
+            # agent closes the pipes after its report.
             process = subprocess.run(
                 self.command,
                 input=pickle.dumps(arguments, protocol=5),
@@ -115,29 +183,45 @@ class Launch(NamedTuple):
                 # The master of `gunicorn --user` has changed only its effective IDs.
                 user=None if os.geteuid() == os.getuid() else os.geteuid(),
                 group=None if os.getegid() == os.getgid() else os.getegid(),
-                timeout=timeout,
+                timeout=None if is_successor else START_TIMEOUT_SECONDS,
                 check=False,
             )
         except subprocess.TimeoutExpired:
-            problem = f"the host agent has not started within {timeout:g} s"
+            problem = f"the host agent has not started within {START_TIMEOUT_SECONDS:g} s"
             raise StartError(problem, remedy="repeat the call later") from None
         except OSError as error:
             raise StartError("cannot start the host agent", why=str(error)) from None
         _, _, report = process.stdout.partition(REPORT_PREFIX)
         if not report:
             last_line = process.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-            why = last_line or "it was probably killed"
+            why = f"{self.command[0]}: {last_line or 'it was probably killed'}"
             raise StartError("the host agent exited during its start", why=why)
-        outcome = pickle.loads(report)  # noqa: S301
+        outcome = ErrorUnpickler(BytesIO(report)).load()
         if isinstance(outcome, bool):
             return outcome
         raise decode_error(*outcome)
 
 
+def enabled_log() -> logging.Logger:
+    """Return coterie's logger, which is the only log of an agent that workers have started.
+
+    Django reads `LOGGING` after the settings have imported coterie. By default, it then disables
+    every logger that exists and is not listed.
+    """
+    log.disabled = False
+    return log
+
+
 def _find_python() -> str:
-    """Return this environment's interpreter. Under uWSGI, `sys.executable` is the server."""
-    if os.path.basename(sys.executable or "").lower().startswith("python"):
-        return sys.executable
+    """Return the interpreter of this environment.
+
+    `sys.executable` is the server under uWSGI, and the first `python3` on PATH under mod_wsgi.
+    """
     name = f"python{sys.version_info.major}.{sys.version_info.minor}"
-    directories = [os.path.join(prefix, "bin") for prefix in (sys.prefix, sys.base_exec_prefix)]
-    return shutil.which(name, path=os.pathsep.join(directories)) or name
+    candidates = [f"{sys.prefix}/bin/{name}{sys.abiflags}", f"{sys.prefix}/bin/{name}"]
+    if sys.prefix != sys.base_prefix:
+        candidates.append(f"{sys.prefix}/bin/python")
+    candidates.append(f"{sys.base_exec_prefix}/bin/{name}")
+    if os.path.basename(sys.executable or "").lower().startswith("python"):
+        candidates.append(sys.executable)
+    return next(filter(shutil.which, candidates), name)

@@ -4,6 +4,9 @@ A message is a 4-byte length followed by msgpack. A worker first sends its `Laun
 `[operation, arguments]` for each call. The agent responds to each message with
 `[status, value, warnings]`. A worker that has no call to make yet sends `[launch]` and disconnects.
 Adjacent releases must understand each other's messages.
+
+The first message can also be `[command, []]`, with one of the commands below. An agent of 0.6.0
+then closes the connection.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ import struct
 import time
 from contextlib import suppress
 from enum import IntEnum
+from io import BytesIO
 from threading import get_native_id
 from typing import Any
 
@@ -30,6 +34,15 @@ BIG_INTEGER_CODE = 0
 
 SEND_FLAGS = getattr(socket, "MSG_NOSIGNAL", 0)
 """Prevents SIGPIPE, which a server or a script may not ignore."""
+
+DESCRIBE = "describe"
+"""Asks for the settings with which a node joins the agent's cluster."""
+
+FLUSH = "flush"
+"""Waits until the agent's disk has all changes."""
+
+RETIRE = "retire"
+"""Asks the agent to exit in favor of a service. The result is False if the agent is a service."""
 
 
 class Status(IntEnum):
@@ -113,9 +126,22 @@ def encode_error(error: BaseException) -> tuple[str, bytes]:
 
 
 def decode_error(text: str, pickled: bytes) -> Exception:
-    """Rebuild an error. The pickle is trusted, because the agent runs as the same user."""
-    # The class may be unknown to the release of this worker.
+    """Rebuild an error. Its pickle may use only the exception classes of Python and coterie."""
     with suppress(Exception):
-        if isinstance(error := pickle.loads(pickled), Exception):  # noqa: S301
+        if isinstance(error := ErrorUnpickler(BytesIO(pickled)).load(), Exception):
             return error
     return NodeError("the host agent has reported an error", why=text)
+
+
+class ErrorUnpickler(pickle.Unpickler):
+    """Runs no foreign code. The master of `gunicorn --user` is root, and its agent is not."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        """Return an exception class, or the function that rebuilds a `NodeError`."""
+        if module.partition(".")[0] in ("builtins", "coterie") and "." not in name:
+            found = super().find_class(module, name)
+            if (module, name) == (NodeError.__module__, "_unpickle_error"):
+                return found
+            if isinstance(found, type) and issubclass(found, Exception):
+                return found
+        raise pickle.UnpicklingError(f"{module}.{name} is not a known exception class")

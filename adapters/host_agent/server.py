@@ -1,41 +1,37 @@
-"""Serves the workers' operations in the agent, with one thread for each connection.
+"""Runs the workers' operations in the agent.
 
 The operations are the same blocking functions that a worker with an embedded node calls.
 
-A connection begins with the worker's `Launch` record, which describes how to start an agent for it.
-The record's *fingerprint* is a hash of the worker's settings and version. If that differs from the
-agent's, the server *holds* the request: it neither applies nor rejects it until the agent's main
-loop has either admitted the fingerprint, or closed the server in favor of a new agent. All requests
-are held while the node starts or stops.
+A connection begins with the worker's `Launch` record. If its fingerprint differs from the agent's,
+the server *holds* the request: it neither applies nor rejects it until the agent's main loop has
+either admitted the fingerprint, or closed the server in favor of a new agent. All requests are held
+while the node starts or stops.
 """
 
 from __future__ import annotations
 
 import logging
-import select
+import math
 import socket
 import time
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
-from threading import Lock, Thread
-from typing import Any, NamedTuple
+from threading import Event
+from typing import Any, Protocol
 
-from coterie.adapters.host_agent import files
+from coterie.adapters.host_agent.acceptor import CHECK_INTERVAL_SECONDS, Acceptor, Connection
 from coterie.adapters.host_agent.launch import Launch
-from coterie.adapters.host_agent.protocol import Channel, Status, encode, encode_error, monotonic
+from coterie.adapters.host_agent.protocol import Status, encode, encode_error, monotonic
 from coterie.adapters.operations import OPERATIONS
-from coterie.node import BlockingNode
-from coterie.node.errors import DiskError, NodeError, StartError
-from coterie.node.logs.events import event_of, log_event
-
-log = logging.getLogger("coterie")
-
-CHECK_INTERVAL_SECONDS = 0.5
-"""The interval between checks of the agent's files, and between signs of life for a slow call."""
+from coterie.node.errors import DiskError, NodeError
+from coterie.node.logs.events import event_of
 
 MAX_CALL_SECONDS = 60.0
 """How long a call gets signs of life. Afterward the worker times out, in case the node hangs."""
+
+BUSY_CPU_SECONDS = 0.5
+"""A node that starts or stops is making progress if it uses this much in `MAX_CALL_SECONDS`."""
 
 DRAIN_TIMEOUT_SECONDS = 20.0
 """Maximum time to wait for running operations, which may be waiting for a starting node."""
@@ -43,6 +39,9 @@ DRAIN_TIMEOUT_SECONDS = 20.0
 HELD_REQUEST_POLL_SECONDS = 0.02
 
 MAX_QUEUED_WARNINGS = 100
+
+COMMAND_LENGTH = 2
+"""The length of a first message that is a command. A `Launch` record is longer."""
 
 
 class WarningQueue(logging.Handler):
@@ -65,272 +64,184 @@ class WarningQueue(logging.Handler):
         return taken
 
 
-class Listener(NamedTuple):
-    """A listening socket, and the identity of its file."""
+class Owner(Protocol):
+    """What the server needs from the agent. Any thread may use these members."""
 
-    sock: socket.socket
-    identity: object
+    @property
+    def is_running(self) -> bool:
+        """Whether the node runs. After it has failed, the requests are held for the next agent."""
 
+    def has_its_database(self) -> bool:
+        """Return False if the node's database has been deleted or replaced."""
 
-class Connection(Channel):
-    """The agent's end of a worker's connection."""
+    def run_command(self, command: str) -> Any:
+        """Return the result of a command of `protocol.py`."""
 
-    def __init__(self, sock: socket.socket) -> None:
-        super().__init__(sock)
-        self.fingerprint: str | None = None
-        self.waiting_since: float | None = None
-        """When the request arrived that has no final response yet, or None."""
-        self.executing = Lock()
-        """Held from the decision to apply a request until the response has been sent."""
-        self._sending = Lock()
-
-    def respond(self, response: bytes) -> None:
-        """Send the final response to the current request."""
-        with self._sending:
-            self.waiting_since = None
-            self.sock.sendall(response)
-
-    def notify(self, message: bytes) -> None:
-        """Send `message` from another thread, unless a worker that does not read would block it."""
-        if self._sending.acquire(blocking=False):
-            with suppress(OSError):
-                self.sock.send(message, socket.MSG_DONTWAIT)
-            self._sending.release()
-
-    def is_abandoned(self) -> bool:
-        """Return whether the worker has closed the connection."""
-        try:
-            return not self.sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
-        except BlockingIOError:
-            return False
+    def check_files(self) -> None:
+        """Renew the locks and the sockets. The acceptor's thread calls this twice a second."""
 
 
 class Server:
-    """Accepts connections at once, but holds their requests until `resume` is called.
+    """Accepts connections once its `acceptor` has started, but holds requests until `resume`."""
 
-    Args:
-        node: The agent's node. After it has failed, the requests are held for the next agent.
-        fingerprint: The fingerprint of the agent's version and settings.
-        lock: The agent's lock, which the server renews together with the sockets.
-        warnings: The source of the warnings for the workers.
-
-    Raises:
-        StartError: No socket can be created.
-    """
-
-    def __init__(
-        self, node: BlockingNode, fingerprint: str, lock: files.MirroredLock, warnings: WarningQueue
-    ) -> None:
-        self._node = node
-        self._application = str(node.config.application)
+    def __init__(self, owner: Owner, fingerprint: str, warnings: WarningQueue) -> None:
+        self._owner = owner
         self._fingerprint = fingerprint
-        self._lock = lock
         self._warnings = warnings
-        self._listeners: dict[Path, Listener] = {}
-        self._connections: set[Connection] = set()
         self._admitted = {fingerprint}
         """The fingerprints whose requests are applied."""
         self._is_paused = True
         self._is_closed = False
+        self._failure: tuple[float, BaseException] | None = None
+        self._progress = monotonic(), time.process_time()
+        """The last time at which the process was found busy, and its CPU time then."""
         self.launches: dict[str, Launch] = {}
         """The launch record for each fingerprint of a worker, in order of first contact."""
-        self.is_displaced = False
-        """Whether the agent's files were deleted, and another agent has taken their place."""
-        self._listen()
-        self._wakeup, self._woken = socket.socketpair()
-        self._acceptor = Thread(target=self._accept_connections, daemon=True)
-        self._acceptor.start()
+        self.pids: set[int] = set()
+        """The workers that have connected. The agent removes those that have exited."""
+        self.has_served = False
+        """Whether a worker has made a call."""
+        self.has_news = Event()
+        """Set when the agent's main loop should run without delay."""
+        self.acceptor = Acceptor(self._serve, self._check)
 
     def fingerprints(self) -> set[str]:
         """Return the fingerprints of the connected workers."""
-        return {each.fingerprint for each in self._connections.copy() if each.fingerprint}
+        return {each.fingerprint for each in self.acceptor.connections.copy() if each.fingerprint}
 
-    def admit(self, fingerprints: set[str]) -> None:
-        """Serve the workers with `fingerprints`, because the agent cannot be replaced for them yet.
+    def admit(self, fingerprints: set[str]) -> set[str]:
+        """Serve the workers with `fingerprints`, and return the fingerprints that are new.
 
-        Serving every worker at once would be wrong: a short command with another `data_dir` could
-        write to this agent's directory, and exit before the agent was replaced.
+        Serving every worker at once would be wrong: the agent may be about to make way for it.
         """
-        if fingerprints - self._admitted:
-            log.warning(
-                "a worker has other settings or another version of coterie than the running agent;"
-                " the agent will be replaced when the workers with its own settings have exited",
-                extra=log_event("host_agent.outdated"),
-            )
-        self._admitted = {self._fingerprint, *fingerprints}
+        previous, self._admitted = self._admitted, {self._fingerprint, *fingerprints}
+        return fingerprints - previous
+
+    def fail(self, error: BaseException, seconds: float) -> None:
+        """Reject the held requests with `error`, and also those of the next `seconds`."""
+        self._failure = monotonic() + seconds, error
+
+    @property
+    def failing_until(self) -> float:
+        """When the server will hold requests again, after `fail`."""
+        return -math.inf if self._failure is None else self._failure[0]
+
+    def is_holding_since(self, moment: float) -> bool:
+        """Return whether a request has arrived after `moment`, and has no response yet."""
+        times = (
+            each.waiting_since for each in self.acceptor.connections.copy() if each.fingerprint
+        )
+        return any(since is not None and since > moment for since in times)
 
     def resume(self) -> None:
         """Start applying requests."""
-        self._is_paused = False
+        self._failure, self._is_paused = None, False
 
     def pause(self) -> None:
         """Hold further requests, and wait for the running operations."""
         self._is_paused = True
         deadline = monotonic() + DRAIN_TIMEOUT_SECONDS
-        for connection in self._connections.copy():
+        for connection in self.acceptor.connections.copy():
             if connection.executing.acquire(timeout=max(0, deadline - monotonic())):
                 connection.executing.release()
 
-    def close(self, start_error: BaseException | None = None) -> None:
-        """Remove the sockets of a paused server, and send its workers to the next agent.
-
-        The workers with the agent's settings receive `start_error` instead, if there is one.
-        """
+    def close(self) -> None:
+        """Remove the sockets of a paused server, and send its workers to the next agent."""
         self._is_closed = True
-        self._wakeup.close()
-        self._acceptor.join()
-        self._woken.close()
-        for path, listener in self._listeners.items():
-            if files.identity_of(path) == listener.identity:
-                path.unlink(missing_ok=True)
-            listener.sock.close()
+        self.acceptor.close()
         # Each worker gets the last warnings, because any of them may never make another call.
         warnings = self._warnings.take()
-        for connection in self._connections.copy():
-            if start_error is not None and connection.fingerprint == self._fingerprint:
-                connection.notify(encode((Status.ERROR, encode_error(start_error), warnings)))
-            elif not connection.executing.locked():
+        for connection in self.acceptor.connections.copy():
+            if not connection.executing.locked():
                 connection.notify(encode((Status.CLOSING, None, warnings)))
             with suppress(OSError):
                 connection.sock.shutdown(socket.SHUT_RDWR)
 
-    # The listening sockets.
-
-    def _listen(self) -> None:
-        """Create the sockets that are missing."""
-        for path, listener in list(self._listeners.items()):
-            if files.identity_of(path) != listener.identity:
-                self._listeners.pop(path).sock.close()
-        problems = []
-        for path in files.paths_of(self._application, files.SOCKET):
-            try:
-                self._listeners[path] = self._listeners.get(path) or _bind(path)
-            except OSError as error:
-                problems.append(f"{path}: {error}")
-        if not self._listeners:
-            raise StartError(
-                "cannot create the socket of the host agent",
-                why="; ".join(problems),
-                remedy="set XDG_RUNTIME_DIR to a short path that only this user can write to",
-            )
-
-    def _accept_connections(self) -> None:
-        check_at = monotonic()
-        while not self._is_closed:
-            sockets = {each.sock.fileno(): each.sock for each in self._listeners.values()}
-            poller = select.poll()
-            for descriptor in (*sockets, self._woken.fileno()):
-                poller.register(descriptor, select.POLLIN)
-            for descriptor, _ in poller.poll(CHECK_INTERVAL_SECONDS * 1000):
-                if descriptor in sockets:
-                    self._accept(sockets[descriptor])
-            if (now := monotonic()) >= check_at:
-                check_at = now + CHECK_INTERVAL_SECONDS
-                self._send_signs_of_life(now)
-                # The next check tries again.
-                with suppress(StartError, OSError):
-                    self._restore_files()
-
-    def _accept(self, listener: socket.socket) -> None:
-        try:
-            sock, _ = listener.accept()
-            sock.settimeout(None)
-            Thread(target=self._serve, args=(Connection(sock),), daemon=True).start()
-        except (OSError, RuntimeError) as error:
-            event = log_event("host_agent.overloaded", "reason")
-            log.warning("cannot accept a connection: %s", error, extra=event)
-            time.sleep(CHECK_INTERVAL_SECONDS)
-
-    def _send_signs_of_life(self, now: float) -> None:
-        for connection in self._connections.copy():
+    def _check(self) -> None:
+        """Send a sign of life for each slow request, and let the agent check its files."""
+        now, cpu_seconds = monotonic(), time.process_time()
+        if self._is_paused and cpu_seconds > self._progress[1] + BUSY_CPU_SECONDS:
+            self._progress = now, cpu_seconds
+        for connection in self.acceptor.connections.copy():
             since = connection.waiting_since
-            if since is not None and CHECK_INTERVAL_SECONDS < now - since < MAX_CALL_SECONDS:
+            is_slow = since is not None and now > since + CHECK_INTERVAL_SECONDS
+            if is_slow and now < max(since or 0, self._progress[0]) + MAX_CALL_SECONDS:
                 connection.notify(encode((Status.WORKING, None, [])))
-
-    def _restore_files(self) -> None:
-        """Recreate the lock and the sockets if they were deleted, as by a cleaner of `/tmp`."""
-        intact = [
-            files.identity_of(path) == each.identity for path, each in self._listeners.items()
-        ]
-        if self.is_displaced or not (intact and all(intact) and self._lock.is_intact):
-            self.is_displaced = not self._lock.acquire()
-            if not self.is_displaced:
-                self._listen()
+        self._owner.check_files()
 
     # Requests.
 
     def _serve(self, connection: Connection) -> None:
-        self._connections.add(connection)
-        try:
-            with suppress(OSError):
-                # A worker that has no call to make yet wraps its record in a list, and disconnects.
-                message = connection.receive()
-                is_announcement = len(message) == 1
-                fields = message[0] if is_announcement else message
-                # A newer release may have appended fields.
-                launch = Launch(*fields[: len(Launch._fields)])
-                self.launches[launch.fingerprint] = launch
-                if is_announcement:
-                    return
+        """Handle the next message of `connection`."""
+        message = connection.receive()
+        connection.waiting_since = arrived_at = monotonic()
+        if connection.fingerprint is not None:
+            self._respond(connection, arrived_at, message)
+        elif len(message) == COMMAND_LENGTH:
+            connection.respond(_response(self._owner.run_command, [message[0]], list))
+        else:
+            # A worker that has no call to make yet wraps its record in a list, and disconnects.
+            launch = Launch.parse(message[0] if len(message) == 1 else message)
+            self.launches[launch.fingerprint] = launch
+            self.pids.add(launch.pid)
+            if len(message) > 1:
                 connection.fingerprint = launch.fingerprint
-                self._respond(connection, launch)
-                while not self._is_closed:
-                    self._respond(connection, connection.receive())
-        finally:
-            self._connections.discard(connection)
+                self._respond(connection, arrived_at, launch)
 
-    def _respond(self, connection: Connection, request: Launch | list[Any]) -> None:
+    def _respond(self, connection: Connection, arrived_at: float, request: Launch | Any) -> None:
         """Apply `request` as soon as that is allowed, unless the server closes first."""
-        connection.waiting_since = monotonic()
+        has_told_agent = False
         # The worker may have timed out while the agent was frozen. Its old write must not overwrite
         # the writes that it has made since.
-        while not connection.is_abandoned():
+        while not connection.is_abandoned() and not self._is_closed:
+            is_admitted = connection.fingerprint in self._admitted
             # A held request must not take the lock, or `close` would consider it to be running.
-            if self._may_serve(connection):
+            if is_admitted and self._may_apply(request):
                 with connection.executing:
                     # `pause` may have passed this connection just before the lock was taken.
                     if not self._is_paused:
-                        connection.respond(self._execute(request))
+                        connection.respond(_response(self._apply, [request], self._warnings.take))
                         return
+            elif is_admitted and (failure := self._failure) and arrived_at <= failure[0]:
+                error = encode_error(failure[1])
+                connection.respond(encode((Status.ERROR, error, self._warnings.take())))
+                return
             elif isinstance(request, Launch):
                 # The agent may just have dropped the record together with an earlier worker.
                 self.launches[request.fingerprint] = request
+            if not has_told_agent:
+                has_told_agent = True
+                self.has_news.set()
             time.sleep(HELD_REQUEST_POLL_SECONDS)
 
-    def _may_serve(self, connection: Connection) -> bool:
-        is_admitted = connection.fingerprint in self._admitted
-        return is_admitted and not self._is_paused and self._node.phase == "running"
+    def _may_apply(self, request: Launch | list[Any]) -> bool:
+        if self._is_paused or not self._owner.is_running:
+            return False
+        # The operator may have restored the directory of a stopped site while its agent lingered.
+        return not isinstance(request, Launch) or self._owner.has_its_database()
 
-    def _execute(self, request: Launch | list[Any]) -> bytes:
+    def _apply(self, request: Launch | list[Any]) -> Any:
+        if isinstance(request, Launch):
+            return None
+        operation, arguments = request
+        if operation not in OPERATIONS:
+            raise NodeError(
+                f"the running host agent does not support {operation!r}",
+                remedy="stop the workers that use another version of coterie",
+            )
+        self.has_served = True
         try:
-            result = None if isinstance(request, Launch) else _run_operation(*request)
-            return encode((Status.RESULT, result, self._warnings.take()))
-        except Exception as error:  # noqa: BLE001  # raised in the worker
-            if isinstance(error, DiskError):
-                # The node is about to stop, but the worker's next request may arrive even sooner.
-                self._is_paused = True
-            return encode((Status.ERROR, encode_error(error), self._warnings.take()))
+            return OPERATIONS[operation](*arguments)
+        except DiskError:
+            # The node is about to stop, but the worker's next request may arrive even sooner.
+            self._is_paused = True
+            raise
 
 
-def _run_operation(operation: str, arguments: list[Any]) -> Any:
-    if operation not in OPERATIONS:
-        raise NodeError(
-            f"the running host agent does not support {operation!r}",
-            remedy="stop the workers that use another version of coterie",
-        )
-    return OPERATIONS[operation](*arguments)
-
-
-def _bind(path: Path) -> Listener:
-    sock = socket.socket(socket.AF_UNIX)
+def _response(
+    function: Callable[..., Any], arguments: list[Any], warnings: Callable[[], list[Any]]
+) -> bytes:
     try:
-        # The caller holds the agent's lock, so an existing socket belongs to a dead agent.
-        path.unlink(missing_ok=True)
-        sock.bind(str(path))
-        path.chmod(0o600)
-        sock.listen(socket.SOMAXCONN)
-        sock.settimeout(0)
-    except OSError:
-        sock.close()
-        raise
-    return Listener(sock, files.identity_of(path))
+        return encode((Status.RESULT, function(*arguments), warnings()))
+    except Exception as error:  # noqa: BLE001  # raised in the worker
+        return encode((Status.ERROR, encode_error(error), warnings()))

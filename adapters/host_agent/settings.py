@@ -15,6 +15,8 @@ from coterie.node.errors import ConfigError
 if TYPE_CHECKING:
     from coterie.node.configuration.config import Config
 
+VERSION = "the version of coterie"
+
 
 class HostAgent:
     """A background process that stores sessions, caches and limits for all workers on a host.
@@ -63,22 +65,30 @@ def embedded_config(config: Config) -> Config:
 
 
 def real_data_dir(config: Config) -> str | None:
-    """Return the canonical path of `data_dir`, or None if it is not set."""
+    """Return the canonical path of `data_dir`, or None if it is not set.
+
+    A deployment may delete the release directory whose link has led to `data_dir`.
+    """
     from coterie.node.configuration.config import resolve_data_dir
 
     return None if config.data_dir is None else realpath(resolve_data_dir(config.data_dir))
 
 
-def fingerprint_of(config: Config) -> str:
-    """Return a hash of this release's version and of the settings that affect the agent."""
+def digests_of(config: Config, data_dir: str | None) -> dict[str, str]:
+    """Return a hash of this release's version, and of each setting that affects the agent."""
     settings = {field.name: getattr(config, field.name) for field in fields(config)}
-    settings["data_dir"] = real_data_dir(config)
+    settings["data_dir"] = data_dir
     # A running node follows its secret file, but only a start puts a new secret into use.
     settings["secret"] = getattr(config.secret, "path", None), config.secret_bytes
+    settings[VERSION] = coterie.__version__
     # The agent is never an observer.
     del settings["observer"]
-    text = ascii((coterie.__version__, _canonical(settings)))
-    return blake2b(text.encode(), digest_size=8).hexdigest()
+    return {name: digest(_canonical(value)) for name, value in settings.items()}
+
+
+def digest(value: object) -> str:
+    """Return a short hash of the text of `value`."""
+    return blake2b(ascii(value).encode(), digest_size=6).hexdigest()
 
 
 def _canonical(value: object) -> object:

@@ -9,8 +9,8 @@ from tests.node.workers import clean_up
 from tests.waiting import until
 
 SHORTEN_TIMEOUT = """
-from coterie.adapters.host_agent import client
-client.RESPONSE_TIMEOUT_SECONDS = 2
+from coterie.adapters.host_agent import client, connections
+connections.RESPONSE_TIMEOUT_TICKS = 2
 client._after_fork()
 """
 

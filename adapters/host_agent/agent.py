@@ -1,0 +1,535 @@
+"""Starts, replaces and stops the node and the server of an agent process.
+
+An agent is replaced once none of its workers has the agent's own settings. The two agents cannot
+overlap and replicate, because they may have different secrets, or need the same port. The old agent
+therefore holds the requests, stops its node and starts its successor. If the two do not share a
+data directory, the successor also gets a snapshot. If the successor fails to start, the old agent
+restarts its own node, so a mistake in the new settings loses nothing.
+
+If the node of any other agent fails to start, as on a full disk, the process stays. It rejects the
+requests with the cause, and tries again. Otherwise every call would start an interpreter.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import pickle
+import socket
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from coterie.adapters.host_agent import files, storage
+from coterie.adapters.host_agent.acceptor import CHECK_INTERVAL_SECONDS
+from coterie.adapters.host_agent.client import ask, connect_to_agent
+from coterie.adapters.host_agent.launch import Fingerprint, Launch
+from coterie.adapters.host_agent.lifetime import Lifetime
+from coterie.adapters.host_agent.protocol import DESCRIBE, FLUSH, RETIRE, Channel, monotonic
+from coterie.adapters.host_agent.server import Server, WarningQueue
+from coterie.adapters.host_agent.settings import VERSION, digests_of, embedded_config
+from coterie.adapters.shared_node import shared_node, use
+from coterie.node import BlockingNode, Config, NodeError, StartError, internal_api
+from coterie.node.local_group.runtime_dirs import directory_name
+from coterie.node.logs.events import log_event
+from coterie.node.storage.file_owners import ROOT
+
+log = logging.getLogger("coterie")
+
+OTHER_USER_SECONDS = 8.0
+"""How long a start waits for the agent of another user to exit, as after `manage.py check`."""
+
+OTHER_USER_SIGNS = "by user ", "in use"
+"""An error with such a text says that another process has the directory or the port."""
+
+START_RETRY_SECONDS = 5.0
+"""The interval between attempts to start a failed node while no request arrives."""
+
+QUICK_START_SECONDS = 0.5
+"""If a start fails faster than this, each request may cause another attempt."""
+
+REPLACEMENT_RETRY_SECONDS = 60.0
+"""The minimum interval between attempts to start a successor that has failed to start."""
+
+MAX_PAUSED_FRACTION = 0.05
+"""Maximum fraction of the time for which these attempts may hold the requests."""
+
+DELETED_FILES_SECONDS = 5.0
+"""How long running processes need to recreate their deleted files, and to find each other."""
+
+SECOND_AGENT_EXIT_SECONDS = 60.0
+"""How long a successor waits for the second agent that has its directory."""
+
+
+class Agent:
+    """Runs a node and a server for as long as workers need them.
+
+    Args:
+        launch: The record of the worker that the agent is for.
+        is_service: Run until a signal arrives, and never make way for a successor.
+    """
+
+    _server: Server
+
+    def __init__(self, launch: Launch, *, is_service: bool = False) -> None:
+        config: Config = pickle.loads(launch.pickled_config)  # noqa: S301
+        self._launch = launch = launch.with_data_dir(config)
+        self._digests = launch.digests or digests_of(config, launch.data_dir)
+        # The first worker may be a management command that runs as an *observer*, a member that
+        # uses no data directory and takes no work. The agent must be a full member regardless.
+        # `handover` makes a leaving node wait for another member to take its data. The agent would
+        # then hold all requests while it waits for a successor that cannot start yet.
+        self._config = replace(config, data_dir=launch.data_dir, observer=False, handover=0)
+        self._application = str(config.application)
+        self._is_service = is_service
+        self.lifetime = Lifetime(launch)
+        self._directory = None if launch.data_dir is None else storage.DataDirectory(launch)
+        self._worker_locks = files.WorkerLocks(self._application)
+        self._snapshot_paths = files.paths_of(self._application, files.SNAPSHOT)
+        self._locks: list[files.MirroredLock] = []
+        self._exclusion = ExitStack()
+        """Releases the locks that keep other agents from starting."""
+        self._main_agent: Channel | None = None
+        """The connection with which a second agent notices the exit of the main agent."""
+        self._node: BlockingNode | None = None
+        """The node, or None if it has not started."""
+        self._database: tuple[Path, object] | None = None
+        self._displaced_at: float | None = None
+        """When another agent was found in the place of this agent's deleted files."""
+        self._must_renew_files = self._is_retired = False
+        self._retry_at: dict[str, float] = {}
+        """When to try again with each fingerprint whose agent has failed to start."""
+        self._warnings = WarningQueue()
+        log.addHandler(self._warnings)
+
+    # Starting.
+
+    def listen(self, *, may_be_second: bool) -> bool:
+        """Take the locks, and start a server that holds requests. Return False if an agent runs."""
+        data_dir, self._locks = self._launch.data_dir, []
+        if data_dir is None or self._lock(data_dir):
+            is_main = self._claim_abstract_name() and self._lock(None)
+            if is_main or (may_be_second and data_dir is not None and self._follow_main_agent()):
+                self._server = Server(self, self._launch.fingerprint, self._warnings)
+                self._server.acceptor.listen(self.paths_of(files.SOCKET))
+                self._server.acceptor.start()
+                return True
+        self._exclusion.close()
+        return False
+
+    def listen_as_successor(self) -> bool:
+        """Call `listen`, and wait for a second agent, which exits after the predecessor."""
+        deadline = monotonic() + SECOND_AGENT_EXIT_SECONDS
+        while not self.listen(may_be_second=False):
+            if monotonic() > deadline or connect_to_agent(self._application) is not None:
+                return False
+            time.sleep(0.05)
+        return True
+
+    def paths_of(self, kind: str) -> list[Path]:
+        """Return the paths of this agent's file `kind`."""
+        is_main = self._main_agent is None
+        return files.paths_for(self._application, kind, self._launch.data_dir, is_main=is_main)
+
+    def _lock(self, data_dir: str | None) -> bool:
+        lock = files.MirroredLock(self._application, files.AGENT_LOCK, data_dir)
+        if not lock.acquire():
+            lock.release()
+            return False
+        self._locks.append(lock)
+        self._exclusion.callback(lock.release, should_delete=data_dir is not None)
+        return True
+
+    def _claim_abstract_name(self) -> bool:
+        """Try to bind a name in Linux's abstract namespace. Return False if another agent runs.
+
+        The lock file alone would miss an agent whose files have just been deleted, whereas this
+        name cannot be deleted. Any user can take it, though, so a name that is in use only makes
+        this process wait for the other agent to recreate its socket.
+        """
+        name = f"\0coterie-{os.geteuid()}-{directory_name(self._application)}"
+        marker = self._exclusion.enter_context(socket.socket(socket.AF_UNIX))
+        deadline = monotonic() + DELETED_FILES_SECONDS
+        while monotonic() < deadline:
+            try:
+                marker.bind(name)
+                return True
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    return True
+            if connect_to_agent(self._application) is not None:
+                return False
+            time.sleep(0.1)
+        return True
+
+    def _follow_main_agent(self) -> bool:
+        """Become a second agent in the cluster of the main agent. Return False if there is none."""
+        self._main_agent = connect_to_agent(self._application)
+        if self._main_agent is None or (channel := connect_to_agent(self._application)) is None:
+            return False
+        self._main_agent.sock.settimeout(0)
+        main = ask(channel, DESCRIBE) or {}
+        shared = {name: main[name] for name in ("cluster", "secret") if name in main}
+        self._config = replace(embedded_config(self._config), http=None, health=None, **shared)
+        log.warning(
+            "the running agent of %r uses %s, so a second agent has been started for %s; the two"
+            " replicate each other; try: give all processes the same absolute `data_dir`",
+            self._application,
+            main.get("data_dir") or "no data directory or an unknown one",
+            self._launch.data_dir,
+            extra=log_event("host_agent.second_agent", "application", "main_path", "path"),
+        )
+        return True
+
+    def start_node(self, snapshot: BinaryIO | None = None) -> None:
+        """Start the node, merge the data of earlier agents, and let the server apply requests."""
+        node = BlockingNode(self._config)
+        # The agent runs no application code, so `node.owner` must never assign work to it.
+        internal_api.own_no_keys(node)
+        node.start()
+        try:
+            # The workers' operations run on the node that is passed to `use`.
+            use(node)
+            if snapshot is not None:
+                internal_api.load_snapshot(node, snapshot)
+            if self._main_agent is None:
+                storage.merge_left_snapshot(node, self._snapshot_paths)
+            else:
+                # Wait for the main agent's data, since the directory may lack a recent logout.
+                shared_node()
+            _attach(node, self._config)
+        except BaseException:
+            with suppress(NodeError):
+                node.close()
+            raise
+        database = internal_api.database_path(node)
+        self._database = None if database is None else (database, files.identity_of(database))
+        self._node, self._must_renew_files = node, True
+        self._server.resume()
+
+    def try_to_start_node(self, patience: float = 0) -> None:
+        """Call `start_node`. If the node fails, let the server reject requests with the cause.
+
+        While another user has the directory or a port, keep trying for `patience` seconds.
+        """
+        deadline = monotonic() + patience
+        while True:
+            began_at = monotonic()
+            try:
+                self.start_node()
+                return
+            except Exception as error:  # noqa: BLE001  # raised in the workers
+                is_blocked = isinstance(error, StartError) and any(
+                    sign in f"{error.what} {error.why}" for sign in OTHER_USER_SIGNS
+                )
+                if not is_blocked or monotonic() > deadline or self.lifetime.is_ending:
+                    seconds = monotonic() - began_at
+                    self._server.fail(error, 0 if seconds < QUICK_START_SECONDS else 2 * seconds)
+                    return
+            time.sleep(CHECK_INTERVAL_SECONDS)
+
+    # What the server needs.
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the node is running."""
+        return self._node is not None and self._node.phase == "running"
+
+    def has_its_database(self) -> bool:
+        """Return False if the node's database has been deleted or replaced."""
+        return self._database is None or files.identity_of(self._database[0]) == self._database[1]
+
+    def run_command(self, command: str) -> Any:
+        """Return the result of a command of `protocol.py`."""
+        node = self._node
+        if command == FLUSH and node is not None:
+            # A node that is leaving commits on its own.
+            with suppress(NodeError):
+                return internal_api.block_for_commit(node)
+            node.wait_for_end(DELETED_FILES_SECONDS)
+        elif command == RETIRE:
+            self._is_retired = not self._is_service
+            self._server.has_news.set()
+            return self._is_retired
+        elif command == DESCRIBE:
+            return {
+                "cluster": self._config.cluster,
+                "secret": self._config.secret_bytes or None,
+                "data_dir": self._launch.data_dir,
+                "addresses": [] if node is None else [str(node.address)],
+            }
+        return None
+
+    def check_files(self) -> None:
+        """Recreate the locks and the sockets if they were deleted, as by a cleaner of `/tmp`."""
+        acceptor = self._server.acceptor
+        # The next check tries again.
+        with suppress(NodeError, OSError):
+            if self._is_service:
+                files.touch(self.paths_of(files.SERVICE))
+            is_intact = acceptor.is_intact and all(lock.is_intact for lock in self._locks)
+            is_due = self._must_renew_files or self._displaced_at is not None or not is_intact
+            if not is_due or not self.has_its_database():
+                return
+            self._must_renew_files = False
+            if not all(lock.acquire() for lock in self._locks):
+                self._displaced_at = self._displaced_at or monotonic()
+                return
+            self._displaced_at = None
+            acceptor.listen(self.paths_of(files.SOCKET))
+            if self._node is not None:
+                for file in self._locks[0].files.values():
+                    file.write(self._node.id.encode())
+
+    # Running.
+
+    def run(self) -> None:
+        """Serve the workers until the agent must exit, or a successor has started."""
+        while True:
+            server = self._server
+            server.has_news.clear()
+            # Both sets hold fingerprints. A worker locks its file before it sends its record.
+            # Reading the records first thus ensures that only those of exited workers are deleted.
+            announced = {*server.launches}
+            workers = self._worker_locks.fingerprints()
+            if self._main_agent is not None:
+                workers &= {self._launch.fingerprint}
+            workers |= server.fingerprints()
+            for fingerprint in announced - workers:
+                del server.launches[fingerprint]
+            if not self._check_node(workers) or self._must_exit(workers):
+                self._exit()
+                return
+            if (successor := self._choose_successor(workers)) and self._hand_over(successor):
+                return
+            if server is self._server:
+                # This agent stays for now, so it also serves the workers with other fingerprints.
+                for fingerprint in server.admit(announced & workers):
+                    self._warn_of_other_settings(server.launches[fingerprint])
+                server.has_news.wait(CHECK_INTERVAL_SECONDS)
+
+    def _check_node(self, workers: set[str]) -> bool:
+        """Look after the node and its data. Return False if a new process must take over."""
+        server, node = self._server, self._node
+        if node is None:
+            # A worker with other settings may be able to start an agent.
+            is_in_the_way = not all(map(self._has_own_settings, server.fingerprints()))
+            if (is_in_the_way or not workers) and not self._is_service:
+                return False
+            is_due = monotonic() > server.failing_until + START_RETRY_SECONDS
+            if is_due or server.is_holding_since(server.failing_until):
+                self.try_to_start_node()
+            return True
+        if not self.has_its_database():
+            log.error(
+                "the data in %s was deleted or replaced while the agent was running",
+                self._launch.data_dir,
+                extra=log_event("host_agent.data_replaced", "path"),
+            )
+        elif self.is_running:
+            # A node that fails meanwhile is noticed in the next round.
+            with suppress(NodeError, OSError):
+                if self._main_agent is None:
+                    storage.merge_left_snapshot(node, self._snapshot_paths)
+                if self._directory is not None:
+                    self._directory.warn_of_strangers(node)
+            return True
+        server.pause()
+        self._stop_node()
+        return self._is_service
+
+    def _must_exit(self, workers: set[str]) -> bool:
+        # Give this node and that of the other agent time to find each other.
+        if monotonic() > (self._displaced_at or monotonic()) + DELETED_FILES_SECONDS:
+            return True
+        if self._is_service:
+            return self.lifetime.is_terminated
+        if self._is_retired or (self._main_agent is not None and _has_exited(self._main_agent)):
+            return True
+        launches, is_blocking = [*self._server.launches.values()], self._may_block_other_user()
+        return self.lifetime.is_over(workers, launches, self._server.pids, is_blocking=is_blocking)
+
+    def _may_block_other_user(self) -> bool:
+        """Return whether this agent may be that of a command, and loses nothing by exiting."""
+        if (data_dir := self._launch.data_dir) is None:
+            return not self._server.has_served and not self._has_data()
+        with suppress(OSError):
+            if os.geteuid() == ROOT != os.stat(data_dir).st_uid:
+                return True
+        return not self._server.has_served
+
+    def _has_data(self) -> bool:
+        return self._node is not None and internal_api.has_data(self._node)
+
+    def _has_own_settings(self, fingerprint: str) -> bool:
+        return Fingerprint.parse(fingerprint)[0] == Fingerprint.parse(self._launch.fingerprint)[0]
+
+    def _warn_of_other_settings(self, launch: Launch) -> None:
+        theirs = launch.digests or {VERSION: ""}
+        names = [name for name in theirs if theirs[name] != self._digests.get(name)]
+        # A mount may give one directory two paths.
+        if launch.data_dir is not None and self._launch.data_dir is not None:
+            names = [
+                name for name in names if name != "data_dir" or os.path.exists(launch.data_dir)
+            ]
+        if names:
+            log.warning(
+                "a worker differs from the running agent in %s; %s",
+                ", ".join(names),
+                "restart `coterie host-agent` to apply the worker's settings"
+                if self._is_service
+                else "the agent will be replaced when the workers with its settings have exited",
+                extra=log_event("host_agent.outdated", "settings", "remedy"),
+            )
+
+    # Stopping.
+
+    def _choose_successor(self, workers: set[str]) -> Launch | None:
+        """Return the agent to start for the fingerprints `workers`, or None to keep this agent.
+
+        If no worker has this agent's settings, the newest fingerprint of a running worker wins. A
+        fingerprint whose agent has recently failed to start is skipped.
+        """
+        is_replaceable = self.is_running and not self._is_service and self._main_agent is None
+        if (
+            not is_replaceable
+            or self.lifetime.is_ending
+            or any(map(self._has_own_settings, workers))
+        ):
+            return None
+        for launch in reversed([*self._server.launches.values()]):
+            is_due = monotonic() >= self._retry_at.get(launch.fingerprint, 0)
+            is_inheritable = self.lifetime.is_like_starter(launch.fingerprint)
+            if is_due and is_inheritable and launch.fingerprint in workers:
+                return launch
+        return None
+
+    def _hand_over(self, successor: Launch) -> bool:
+        """Replace this agent with `successor`. Return False if this agent keeps running."""
+        with ExitStack() as stack:
+            # The lock keeps the workers from starting an agent that lacks the snapshot.
+            start_lock = files.MirroredLock(self._application, files.START_LOCK)
+            stack.callback(start_lock.release)
+            if not start_lock.acquire():
+                return False
+            paused_at = monotonic()
+            self._server.pause()
+            snapshot = None
+            try:
+                if successor.data_dir is None or successor.data_dir != self._launch.data_dir:
+                    snapshot = stack.enter_context(self._take_snapshot())
+            except Exception as error:  # noqa: BLE001  # an exit would lose the data
+                self._postpone(successor, error, paused_at)
+                self._server.resume()
+                return False
+            self.stop()
+            try:
+                has_started = successor.run(snapshot, is_successor=True)
+            except Exception as error:  # noqa: BLE001  # the successor may report any error
+                self._postpone(successor, error, paused_at)
+                if self.listen_as_successor():
+                    self._server.has_served = True
+                    # A node with a data directory reloads its data from there.
+                    if self._launch.data_dir is None:
+                        self.start_node(snapshot)
+                    else:
+                        self.try_to_start_node()
+                    return False
+                has_started = False
+            # Another agent has started in the meantime.
+            if not has_started and snapshot is not None:
+                self._leave_snapshot(lambda: snapshot)
+            return True
+
+    def _postpone(self, successor: Launch, error: Exception, paused_at: float) -> None:
+        delay = max(REPLACEMENT_RETRY_SECONDS, (monotonic() - paused_at) / MAX_PAUSED_FRACTION)
+        self._retry_at[successor.fingerprint] = monotonic() + delay
+        log.error(
+            "cannot replace the agent, so its previous settings and version stay in effect: %s",
+            error,
+            extra=log_event("host_agent.not_replaced", "reason"),
+        )
+
+    def _exit(self) -> None:
+        """Stop, and leave the data behind for the workers that cannot load it from a directory."""
+        self._server.pause()
+        workers = self._worker_locks.fingerprints() | self._server.fingerprints()
+        is_main, is_unused = self._main_agent is None, self._is_unused()
+        if is_main and workers and self.lifetime.is_terminated and not self._is_service:
+            files.touch(files.paths_of(self._application, files.STOPPED))
+        own = Fingerprint.parse(self._launch.fingerprint).data_dir
+        directories = {Fingerprint.parse(each).data_dir or own for each in workers}
+        if self._launch.data_dir is None:
+            is_awaited = bool(workers) or self._is_service or self._launch.may_be_stopping
+        else:
+            is_awaited = bool(directories - {own})
+        if is_main and is_awaited and self.is_running and self._has_data():
+            self._leave_snapshot(self._take_snapshot)
+        self._stop_node()
+        if self._directory is not None and is_unused and not workers:
+            self._directory.remove_traces()
+        self.stop()
+
+    def _is_unused(self) -> bool:
+        """Return whether no call was made, and any data is only a copy of other members' data."""
+        node = self._node
+        if self._server.has_served or self._is_service or self.lifetime.is_terminated:
+            return False
+        return node is None or (self.is_running and internal_api.is_dispensable(node))
+
+    def _take_snapshot(self) -> BinaryIO:
+        assert self._node is not None
+        snapshot = storage.anonymous_file()
+        internal_api.save_snapshot(self._node, snapshot)
+        return snapshot
+
+    def _leave_snapshot(self, take: Callable[[], BinaryIO]) -> None:
+        try:
+            with take() as snapshot:
+                may_use_disk = self._config.disk_key is None
+                storage.leave_snapshot(self._application, snapshot, may_use_disk=may_use_disk)
+        except (NodeError, OSError) as error:
+            event = log_event("host_agent.data_lost", "reason")
+            log.error("cannot leave the data for the next agent: %s", error, extra=event)
+
+    def _stop_node(self) -> None:
+        # A node that has failed has logged its error.
+        with suppress(NodeError):
+            if self._node is not None:
+                self._node.close()
+        self._node = self._database = None
+
+    def stop(self) -> None:
+        """Leave the cluster while the paused server holds the requests, and then close the server.
+
+        The workers send their held requests to the next agent.
+        """
+        self._stop_node()
+        self._server.close()
+        self._exclusion.close()
+
+
+def _attach(node: BlockingNode, config: Config) -> None:
+    """Serve the HTTP API. A failed import is an error only if the settings ask for a listener."""
+    try:
+        from coterie.agent import attach
+    except ImportError:
+        if config.http is None and config.health is None:
+            return
+        raise
+    attach(node, http=config.http, health=config.health, http_tokens=config.http_tokens)
+
+
+def _has_exited(agent: Channel) -> bool:
+    """Return whether the peer of a connection that has sent no message is exiting."""
+    try:
+        agent.sock.recv(1, socket.MSG_PEEK)
+    except BlockingIOError:
+        return False
+    except OSError:
+        return True
+    return True

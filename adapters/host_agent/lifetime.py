@@ -1,0 +1,108 @@
+"""Decides when an agent that a worker has started must exit.
+
+The agent is in the control group of its starter, and has the starter's limits. It must therefore
+not stay for other processes. Suppose that gunicorn has started the agent, and that Celery is a
+second service. `systemctl stop gunicorn` sends SIGTERM to gunicorn and to the agent, and waits for
+both. If the agent stayed for Celery, or started its successor itself, the stop would hang. The
+agent instead exits, and Celery's next call starts the successor.
+
+The agent cannot exit at once either, because gunicorn's workers are finishing their requests. Under
+systemd, their control group identifies them, and the agent waits for them. Elsewhere it waits only
+briefly. A slow request may then start a successor inside the stopping service, where no further
+signal will reach it. An agent whose starter *may be stopping* therefore exits with its starter.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from operator import lt
+
+from coterie.adapters.host_agent.client import STOP_SECONDS
+from coterie.adapters.host_agent.inheritance import is_in_systemd_service, own_limits, user_of
+from coterie.adapters.host_agent.launch import Fingerprint, Launch
+from coterie.adapters.host_agent.protocol import monotonic
+from coterie.node.storage.file_owners import ROOT
+
+LINGER_SECONDS = 20.0
+"""How long the agent runs without a worker, which bridges a reload or a quick restart."""
+
+SHORT_LINGER_SECONDS = 3.0
+"""The same time for an agent that may be keeping a site of another user from starting."""
+
+GRACE_SECONDS = 3.0
+"""How long the agent serves after SIGTERM, if it cannot tell which workers are stopping too."""
+
+SERVICE_GRACE_SECONDS = 40.0
+"""How long it serves the workers of its own systemd service. gunicorn gives them 30 seconds."""
+
+
+class Lifetime:
+    """Follows the workers and the signals of the agent that `launch` has started."""
+
+    def __init__(self, launch: Launch) -> None:
+        self._launch = launch
+        self._inheritance = Fingerprint.parse(launch.fingerprint).inheritance
+        self._limits = own_limits()
+        self._needed_at = self._started_at = monotonic()
+        self._ending_since: float | None = None
+        self.is_terminated = False
+        """Whether a signal has asked the agent to exit."""
+
+    def on_termination(self, *_: object) -> None:
+        """Exit as soon as the workers that are stopping too have exited."""
+        self.is_terminated = True
+        self._ending_since = self._ending_since or monotonic()
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the agent is only waiting for the last requests."""
+        return self._ending_since is not None
+
+    def is_like_starter(self, fingerprint: str) -> bool:
+        """Return whether an agent of a worker would inherit the same state as this agent."""
+        theirs = Fingerprint.parse(fingerprint).inheritance
+        return theirs == self._inheritance or not theirs or not self._inheritance
+
+    def is_over(
+        self, workers: set[str], launches: Iterable[Launch], pids: set[int], *, is_blocking: bool
+    ) -> bool:
+        """Return whether the agent must exit now.
+
+        Args:
+            workers: The fingerprints of the running workers.
+            launches: The records that those workers have sent.
+            pids: The workers that have connected. This method removes those that have exited.
+            is_blocking: Whether the agent may be in the way, and loses nothing by an early exit.
+        """
+        now = monotonic()
+        if _has_dropped_privileges(pids):
+            return True
+        may_be_stopping = self._launch.may_be_stopping and now < self._started_at + STOP_SECONDS
+        if may_be_stopping and user_of(self._launch.pid) is None:
+            self._ending_since = self._ending_since or now
+        if any(map(self.is_like_starter, workers)):
+            self._needed_at = now
+            return self._ending_since is not None and now > self._ending_since + self._grace(
+                workers
+            )
+        is_tighter = any(any(map(lt, self._limits, each.limits)) for each in launches)
+        linger = SHORT_LINGER_SECONDS if is_blocking else LINGER_SECONDS
+        return self.is_ending or is_tighter or now > self._needed_at + linger
+
+    def _grace(self, workers: set[str]) -> float:
+        # A worker of 0.6.0 would start a successor that does not look for this agent's snapshot.
+        has_old_worker = not all(Fingerprint.parse(each).inheritance for each in workers)
+        would_lose_data = has_old_worker and self._launch.data_dir is None
+        return (
+            SERVICE_GRACE_SECONDS if would_lose_data or is_in_systemd_service() else GRACE_SECONDS
+        )
+
+
+def _has_dropped_privileges(pids: set[int]) -> bool:
+    """Return whether a worker of this agent of root has become another user, as Celery can."""
+    if os.geteuid() != ROOT:
+        pids.clear()
+    users = {pid: user_of(pid) for pid in pids.copy()}
+    pids.difference_update(pid for pid, user in users.items() if user is None)
+    return bool({*users.values()} - {ROOT, None})

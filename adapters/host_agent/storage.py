@@ -1,0 +1,136 @@
+"""The agent's data outside of its node: the data directory, and a snapshot for a successor."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO
+
+from coterie.adapters.host_agent import files
+from coterie.adapters.host_agent.launch import Launch
+from coterie.adapters.host_agent.protocol import monotonic
+from coterie.node import BlockingNode, NodeError, internal_api
+from coterie.node.logs.events import log_event
+from coterie.node.user_files import read_bytes
+
+log = logging.getLogger("coterie")
+
+JOIN_SECONDS = 5.0
+"""How long another agent on the same volume may need to join the cluster."""
+
+
+def anonymous_file() -> BinaryIO:
+    """Return a file without a name. It is in memory if possible, because it is not encrypted."""
+    if hasattr(os, "memfd_create"):
+        return open(os.memfd_create("coterie snapshot"), "w+b")
+    return tempfile.TemporaryFile()
+
+
+def leave_snapshot(application: str, snapshot: BinaryIO, *, may_use_disk: bool) -> None:
+    """Copy `snapshot` to the runtime directories, where it waits for the next main agent.
+
+    Raises:
+        OSError: No directory has room for the snapshot.
+    """
+    paths = files.paths_of(application, files.SNAPSHOT)
+    # The other runtime directories are in memory.
+    on_disk = [path for path in paths if path.is_relative_to("/tmp")]  # noqa: S108
+    error: OSError | None = OSError("no runtime directory is in memory")
+    for path in sorted(paths, key=on_disk.__contains__):
+        if path in on_disk and (error is None or not may_use_disk):
+            break
+        partial = path.with_suffix(".partial")
+        try:
+            with open(partial, "wb", opener=files.open_unless_link) as file:
+                snapshot.seek(0)
+                shutil.copyfileobj(snapshot, file)
+            partial.replace(path)
+            error = None
+        except OSError as failure:
+            error = error and failure
+            files.remove([partial])
+    if error is not None:
+        raise error
+
+
+def merge_left_snapshot(node: BlockingNode, paths: list[Path]) -> None:
+    """Merge the snapshot that `leave_snapshot` has left at `paths`, if any, and delete it."""
+    if (path := next(filter(os.path.exists, paths), None)) is None:
+        return
+    try:
+        with open(path, "rb") as snapshot:
+            internal_api.load_snapshot(node, snapshot)
+        internal_api.block_for_commit(node)
+    except (NodeError, OSError) as error:
+        # If the node has failed, the next node needs the snapshot.
+        if node.phase != "running":
+            raise
+        event = log_event("host_agent.data_lost", "reason")
+        log.error("cannot take over the data of the previous agent: %s", error, extra=event)
+    files.remove(paths)
+
+
+class DataDirectory:
+    """Watches the data directory that `launch` names."""
+
+    def __init__(self, launch: Launch) -> None:
+        assert launch.data_dir is not None
+        self._path = Path(launch.data_dir)
+        self._created = launch.created
+        self._first_names = None if files.has_database(launch.data_dir) else self._names()
+        """What the directory contained before the start, or None if it had data."""
+        self._strangers: dict[bytes, float] = {}
+        """When each other agent was first seen on the volume without being a member."""
+
+    def _names(self) -> set[str]:
+        with suppress(OSError):
+            return {*os.listdir(self._path)}
+        return set()
+
+    @property
+    def was_empty(self) -> bool:
+        """Whether the directory had no data before the start."""
+        return self._first_names is not None
+
+    def remove_traces(self) -> None:
+        """Delete what a stopped agent has created, unless another node has been here too.
+
+        A deploying user who runs `manage.py check` would otherwise own the site's directory.
+        """
+        names = self._names() - (self._first_names or set())
+        if self.was_empty and sum(name.removesuffix(".lock").isdecimal() for name in names) <= 2:
+            for path in (self._path / name for name in names):
+                shutil.rmtree(path, ignore_errors=True)
+                files.remove([path])
+            for directory in reversed(self._created):
+                with suppress(OSError):
+                    os.rmdir(directory)
+
+    def warn_of_strangers(self, node: BlockingNode) -> None:
+        """Warn once for each other agent that uses the directory, and is no member of the cluster.
+
+        The lock file of an agent contains the ID of its member.
+        """
+        others = set()
+        for path in self._path.glob(f"agent-*.{files.AGENT_LOCK}"):
+            with suppress(OSError):
+                if files.is_locked(path):
+                    others.add(read_bytes(path))
+        if others := others - {b"", node.id.encode()}:
+            others -= {member.id.encode() for member in node.members()}
+        now = monotonic()
+        self._strangers = {each: self._strangers.get(each, now) for each in others}
+        for each, since in self._strangers.items():
+            if now > since + JOIN_SECONDS:
+                self._strangers[each] = float("inf")
+                log.warning(
+                    "another host agent uses the data directory %s, but is no member of this"
+                    " cluster, so neither agent sees the changes of the other; try: give both"
+                    " containers one network, or let them `join` each other",
+                    self._path,
+                    extra=log_event("host_agent.separate_store", "path"),
+                )
