@@ -211,12 +211,12 @@ class Agent:
         self._node, self._must_renew_files = node, True
         self._server.resume()
 
-    def try_to_start_node(self, patience: float = 0) -> None:
+    def try_to_start_node(self, wait_seconds: float = 0) -> None:
         """Call `start_node`. If the node fails, let the server reject requests with the cause.
 
-        While another user has the directory or a port, keep trying for `patience` seconds.
+        While another user has the directory or a port, keep trying for `wait_seconds`.
         """
-        deadline = monotonic() + patience
+        deadline = monotonic() + wait_seconds
         while True:
             began_at = monotonic()
             try:
