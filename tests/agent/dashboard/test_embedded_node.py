@@ -78,6 +78,15 @@ def test_read_only_address_offers_no_editing(tab, node, console_errors):
     assert console_errors == []
 
 
+def test_read_only_address_shows_only_the_size_of_the_sessions(tab, node):
+    node.map("django sessions")["cookie"] = "data"
+    visit(tab, node)
+    tab.wait_for_text("1 entry", ".names")
+    tab.click(".names button", "django sessions")
+    tab.wait_for_text("hides sessions", ".value-pane")
+    assert "cookie" not in tab.text("main")
+
+
 @pytest.mark.parametrize("scope", ["read", "write", "admin"])
 def test_page_offers_the_actions_that_the_token_allows(tab, node, scope, tmp_path, monkeypatch):
     (own,) = node.members()
