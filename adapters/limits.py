@@ -52,6 +52,9 @@ INFINITE_COST = 2**64
 MAX_CACHED_KEYS = 4096
 """Maximum number of keys whose window length a process caches."""
 
+STORAGE_ERRORS = (NodeError, OSError, ImportError)
+"""The failures of the storage. Connecting to an agent, or starting one, can raise the last two."""
+
 
 class SharedStorage(Storage):
     """Base class of the synchronous storages."""
@@ -61,15 +64,15 @@ class SharedStorage(Storage):
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
 
     @property
-    def base_exceptions(self) -> type[Exception]:
-        """The base class of the exceptions that a node raises."""
-        return NodeError
+    def base_exceptions(self) -> tuple[type[Exception], ...]:
+        """The exceptions that `wrap_exceptions` converts to `StorageError`."""
+        return STORAGE_ERRORS
 
     def check(self) -> bool:
         """Return whether the node is running."""
         try:
             return bool(run("limits.is_running"))
-        except NodeError:
+        except STORAGE_ERRORS:
             return False
 
 
@@ -136,15 +139,15 @@ class AsyncCoterieStorage(aio.Storage, aio.SlidingWindowCounterSupport):
         self._limits = _KnownLimits()
 
     @property
-    def base_exceptions(self) -> type[Exception]:
-        """The base class of the exceptions that a node raises."""
-        return NodeError
+    def base_exceptions(self) -> tuple[type[Exception], ...]:
+        """The exceptions that `wrap_exceptions` converts to `StorageError`."""
+        return STORAGE_ERRORS
 
     async def check(self) -> bool:
         """Return whether the node is running."""
         try:
             return bool(await run_async("limits.is_running"))
-        except NodeError:
+        except STORAGE_ERRORS:
             return False
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
@@ -203,8 +206,10 @@ class ExactStorage(SharedStorage):
         super().__init__(uri, wrap_exceptions)
         try:
             run("limits.check_exact")
-        except (NodeError, ValueError) as error:
-            raise ConfigurationError(str(error)) from None
+        except (*STORAGE_ERRORS, ValueError) as error:
+            # The application must start during an outage of its agent. Each hit repeats the check.
+            if isinstance(error, ValueError) or given_agent() is None:
+                raise ConfigurationError(str(error)) from None
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:  # noqa: ARG002
         """Consume `amount` of the quota. Return a count above the limit if the hit is rejected."""
