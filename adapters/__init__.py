@@ -1,6 +1,6 @@
 """Serverless backends for third-party packages. Each backend has its own module.
 
-    use(HostAgent(Config.local("shop", data_dir="var/shop")))
+    use(HostAgent(Config.local("shop", data_dir="/var/lib/shop")))
 
 Without a call to `use`, the adapters start a node in each process.
 """
