@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from coterie.node.errors import StartError
+from coterie.node.storage.atomic_file import sync_directory
 
 ROOT = 0
 
@@ -43,6 +44,10 @@ def make_directory(path: Path, mode: int = 0o700) -> None:
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         _inherit_owner(descriptor, path)
         os.close(descriptor)
+    # Otherwise, a power failure could lose the directory along with the files synced inside it.
+    # The parent may be unreadable, and some file systems cannot sync a directory.
+    with suppress(OSError):
+        sync_directory(path.parent)
 
 
 def _inherit_owner(descriptor: int, path: Path) -> None:
