@@ -44,6 +44,10 @@ class NodeContext(Protocol):
         """The database, or None without a data directory."""
 
     @property
+    def former_keys(self) -> list[bytes]:
+        """The cluster keys of the local group's earlier generated secrets."""
+
+    @property
     def accepts_calls(self) -> bool:
         """Whether the background tasks have started and not ended."""
 
