@@ -13,7 +13,7 @@ from typing import Any
 
 import trio
 
-from coterie.agent.http.requests.bodies import LIVENESS_TIMEOUT_KEY
+from coterie.agent.http.requests.bodies import LIVENESS_TIMEOUT_KEY, SOCKET_PATH_KEY
 from coterie.agent.server.auditing import peer_credentials
 from coterie.agent.server.liveness import LivenessTimeout
 
@@ -28,6 +28,7 @@ def connection_scope(stream: Stream) -> dict[str, Any]:
         "scheme": "http" if transport is stream else "https",
         "client": _client_address(transport.socket) if is_inet else None,
         "server": transport.socket.getsockname()[:2] if is_inet else None,
+        SOCKET_PATH_KEY: None if is_inet else transport.socket.getsockname(),
         "state": peer_credentials(transport),
         LIVENESS_TIMEOUT_KEY: LivenessTimeout(transport.socket) if is_inet else None,
     }

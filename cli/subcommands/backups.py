@@ -46,6 +46,8 @@ RESTORE_FLAGS = {
     "allow_removals": "let removals that were made in another cluster delete entries of this one",
     "take_rights": "take over the rights to decrement bounded counters; use this only if the"
     " cluster that the backup came from no longer exists",
+    "trust": "also restore sessions and cached objects from a backup that this cluster cannot"
+    " authenticate; a forged file can then execute code (needs --application)",
     "dry_run": "count what the restore would do, and change nothing",
     "report": "include the counts in the standard output",
 }
@@ -144,6 +146,8 @@ def run_restore(args: argparse.Namespace) -> int:
             raise BackupError("invalid backup file", why="it has no backup header", remedy=remedy)
         if args.only or args.overwrite or args.dry_run:
             require_parameter(agent, "/v1/restore", "dry_run", "--only, --overwrite or --dry-run")
+        if args.trust:
+            require_parameter(agent, "/v1/restore", "trust", "--trust", last_without="0.6.0")
         query = {name: "true" for name in RESTORE_FLAGS if getattr(args, name)} | {"report": "true"}
         content = agent.upload(file, "v1", "restore", only=args.only, **query)
     lines = []
@@ -162,15 +166,29 @@ def run_restore(args: argparse.Namespace) -> int:
     # Older agents never skip values, and do not send this field.
     if skipped := content.get("left_out"):
         why = "they would be unpickled, and the backup is not authenticated by this cluster"
-        lines.append(f"{skipped} values were skipped ({why}); try: {content['remedy']}")
-    return show(args, content, "\n".join(lines))
+        lines.append(f"{skipped} values were skipped ({why}); try: {_trust_remedy(args)}")
+    show(args, content, "\n".join(lines))
+    if skipped and not args.dry_run:
+        raise NodeError("the restore is incomplete", remedy=_trust_remedy(args))
+    return 0
+
+
+def _trust_remedy(args: argparse.Namespace) -> str:
+    """Return how to restore the values that a restore with `args` skips."""
+    # After `--take-rights`, the cluster treats the skipped values as deleted.
+    flags = "--trust --undelete" if args.take_rights and not args.dry_run else "--trust"
+    if getattr(args, "attached", None) is None:
+        flags += " through `coterie --application NAME`, or call `Node.restore`"
+    return f"if you trust the file, repeat the restore with {flags}"
 
 
 def _describe_restore(args: argparse.Namespace, report: dict[str, Any]) -> list[str]:
     """Return the lines that tell the operator what a restore did, and what it left alone."""
     scope = " under the selected names" if args.only else ""
     counts = ", ".join(f"{report[name]} {name}" for name in ("added", "changed", "kept", "removed"))
-    summary = f"the backup holds {_entries(report['entries'])}{scope}: {counts}"
+    if skipped := report.get("left_out", 0):
+        counts += f", {skipped} skipped"
+    summary = f"the backup holds {_entries(report['entries'] + skipped)}{scope}: {counts}"
     lines = [f"dry run: {summary}" if args.dry_run else summary]
     if report["different"] and not args.overwrite:
         lines.append(f"newer than the backup: {report['different']}; try: pass --overwrite")

@@ -185,13 +185,15 @@ def read_token(path: str | None) -> str | None:
     return text
 
 
-def require_parameter(agent: Client, path: str, name: str, flags: str) -> None:
+def require_parameter(
+    agent: Client, path: str, name: str, flags: str, last_without: str = "0.4.0"
+) -> None:
     """Refuse `flags` if the agent would ignore the query parameter `name` in a POST to `path`."""
     route = agent.get("openapi.json")["paths"].get(path, {}).get("post", {})
     if all(parameter.get("name") != name for parameter in route.get("parameters", ())):
         raise NodeError(
             f"cannot use {flags} with this agent",
-            why="it runs release 0.4.0 or earlier",
+            why=f"it runs release {last_without} or earlier",
             remedy="upgrade the agent",
         )
 

@@ -27,6 +27,8 @@ class RestoreOptions:
     """Take over the rights to decrement bounded counters that no known member holds."""
     dry_run: bool = False
     """Change nothing, and only report what the restore would do."""
+    trust: bool = False
+    """Restore pickles even from an unauthenticated upload. `Node.restore` always does."""
     rate_counts: bool = False
     """Restore the counts of rate limiters even from another cluster's backup. Internal."""
 

@@ -32,10 +32,10 @@ async def restore_file(
 ) -> Restored:
     """Merge the backup in `file`, as described in `Node.restore`.
 
-    Unless `is_trusted` is set, values that would be unpickled are skipped, except when the
-    backup was made by a member that had this cluster's secret.
+    Unless `is_trusted` or `options.trust` is set, values that would be unpickled are skipped,
+    except when the backup was made by a member that had this cluster's secret.
     """
-    keys = None if is_trusted else _backup_keys(node)
+    keys = None if is_trusted or options.trust else (*_backup_keys(node), *node.former_keys)
     on_progress = partial(_on_restore_progress, node)
     restored = await restore_backup(node.shard_calls, file, options, on_progress, keys)
     if options.take_rights and not options.dry_run:

@@ -110,7 +110,8 @@ async def restore_backup(
             "cannot restore this untrusted backup",
             why=f"it has {values.skipped} values that would be unpickled, and no MAC from this"
             " cluster",
-            remedy=f"pass --take-rights if its original cluster is gone, or {TRUSTED_RESTORE_HINT}",
+            remedy="pass --take-rights if its original cluster is gone, or --trust with"
+            f" --application if you trust the file, or {TRUSTED_RESTORE_HINT}",
         )
 
     await calls.wait_for_catch_up()

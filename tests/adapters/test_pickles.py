@@ -135,10 +135,13 @@ async def test_restore_skips_pickles_from_another_cluster(node, marker, attack, 
                 *options,
             ]
             done = await trio.run_process(
-                [sys.executable, "-m", "coterie.node.command", *command], capture_stdout=True
+                [sys.executable, "-m", "coterie.node.command", *command],
+                capture_stdout=True,
+                check=False,
             )
+            assert done.returncode == 1
             assert b"8 values were skipped" in done.stdout
-            assert b"; try: call `Node.restore` in a program that trusts the file" in done.stdout
+            assert b"; try: if you trust the file, repeat the restore with --trust" in done.stdout
         for name in NAMES:
             await trio.to_thread.run_sync(until, lambda name=name: "text" in node.map(name))
         assert await trio.to_thread.run_sync(read_all, node) == len(NAMES)
