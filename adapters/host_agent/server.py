@@ -229,7 +229,8 @@ class Server:
                 f"the running host agent does not support {operation!r}",
                 remedy="stop the workers that use another version of coterie",
             )
-        self.has_served = True
+        # The constructor of a storage sends this operation.
+        self.has_served |= operation != "limits.check_exact"
         try:
             return OPERATIONS[operation](*arguments)
         except DiskError:

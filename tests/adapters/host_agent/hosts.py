@@ -110,17 +110,30 @@ class Host:
         (self.directory / "settings").write_text(json.dumps(settings))
 
     def spawn(self, *command, **options):
-        options |= {"cwd": self.directory, "env": os.environ | self.environment}
+        options = {"cwd": self.directory, "env": os.environ | self.environment} | options
         self._processes.append(subprocess.Popen(command, start_new_session=True, **options))
         return self._processes[-1]
 
-    def start_worker(self, **settings):
-        """Return a worker that has called `use`, but no adapter."""
+    def start_worker(self, *prefix, cwd=".", **settings):
+        """Return a worker that has called `use`, but no adapter. `prefix` precedes its command."""
         self.configure(**settings)
+        (cwd := self.directory / cwd).mkdir(exist_ok=True)
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-        worker = Worker(self.spawn(sys.executable, "-m", SHOP, **pipes))
+        worker = Worker(self.spawn(*prefix, sys.executable, "-m", SHOP, cwd=cwd, **pipes))
         worker("None")
         return worker
+
+    def start_service(self, **settings):
+        """Run `coterie host-agent`, and return its process once it has reported its start."""
+        self.configure(**settings)
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+            systemd.bind(address := f"/tmp/{uuid4().hex}")
+            systemd.settimeout(60)
+            command = sys.executable, "-m", "coterie", "host-agent", SHOP
+            process = self.spawn("env", f"NOTIFY_SOCKET={address}", *command)
+            assert systemd.recv(100) == b"READY=1"
+            os.unlink(address)
+        return process
 
     def start_gunicorn(self, *options, **settings):
         self.configure(**settings)

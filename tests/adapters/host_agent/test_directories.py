@@ -1,0 +1,154 @@
+"""The data belongs to `data_dir`, whichever process has started the agent."""
+
+import os
+import shutil
+import subprocess
+
+import pytest
+
+from tests.adapters.host_agent.hosts import CONTENTS, has_exited
+from tests.waiting import until
+
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="namespaces and mounts need root")
+
+PRIVATE_MOUNTS = """
+set -e
+for place in /tmp/coterie-0 /dev/shm; do mkdir -p $place; mount -t tmpfs none $place; done
+ip link set lo up
+exec "$@"
+"""
+
+
+def container(*options):
+    """Return a prefix for a command that becomes PID 1, and has its own runtime directories."""
+    unshare = "unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", *options
+    return "env", "-u", "XDG_RUNTIME_DIR", *unshare, "sh", "-c", PRIVATE_MOUNTS, "-"
+
+
+def test_site_has_its_data_beside_a_job_from_another_directory(host):
+    keys = host.start_worker(data_dir="data")("fill()")
+    host.kill_all()
+    job = host.start_worker(cwd="home", data_dir="data")
+    assert job(f"user({keys[0]!r})") is None
+    assert f"{host.directory}/home/data" in job("records.buffer[0].getMessage()")
+    site = host.start_worker(data_dir="data")
+    assert site(f"user({keys[0]!r})") == "ann"
+    assert "host_agent.second_agent" in site("events()")
+    job(f"session().delete({keys[0]!r})")
+    assert site(f"user({keys[0]!r})") is None
+    key = site("log_in()")
+    host.kill_all()
+    assert host.start_worker(data_dir="data")(f"user({key!r}), user({keys[0]!r})") == ["ann", None]
+
+
+@pytest.mark.long
+def test_site_takes_over_when_the_job_exits(host):
+    job = host.start_worker(cwd="home", data_dir="data")
+    keys = job("fill()")
+    site = host.start_worker(data_dir="data")
+    key, agents = site("log_in()"), host.agents()
+    job.stop()
+    until(lambda: site(f"user({key!r})") and all(map(has_exited, agents)), 60)
+    assert site(f"contents({keys})") == CONTENTS
+    assert len(host.agents()) == 1
+
+
+@pytest.mark.long
+def test_first_write_reaches_a_new_directory_despite_another_secret(host):
+    old = host.start_worker(secret="old " * 8)
+    first = old("log_in()")
+    settings = {"data_dir": "data", "secret": "new " * 8, "cluster": "renamed"}
+    new = host.start_worker(**settings)
+    assert new(f"user({first!r})") == "ann"
+    assert len(host.agents()) == 1
+    assert "data_dir" in (warning := new("records.buffer[0].getMessage()"))
+    assert "secret" in warning
+    assert "new new" not in warning
+    second = new("log_in()")
+    assert old(f"user({second!r})") == "ann"
+    host.kill_all()
+    assert host.start_worker(**settings)(f"user({first!r}), user({second!r})") == ["ann", "ann"]
+
+
+@pytest.mark.long
+def test_agent_outlives_the_link_to_its_directory(host):
+    (host.directory / "data").mkdir()
+    for name in ("old", "new"):
+        (host.directory / name).symlink_to("data")
+    first = host.start_worker(data_dir="old")("log_in()")
+    worker, agent = host.start_worker(data_dir="new"), host.agent
+    (host.directory / "old").unlink()
+    assert worker(f"user({first!r}), user(log_in())") == ["ann", "ann"]
+    assert host.agent == agent
+
+
+@pytest.mark.long
+def test_lingering_agent_does_not_serve_a_restored_directory(host):
+    first = host.start_worker(data_dir="data")("log_in()")
+    host.kill_all()
+    subprocess.run(["cp", "-a", "data", "copy"], cwd=host.directory, check=True)
+    worker = host.start_worker(data_dir="data")
+    second = worker(f"session().delete({first!r})\nlog_in()")
+    worker.stop()
+    shutil.rmtree(host.directory / "data")
+    (host.directory / "copy").rename(host.directory / "data")
+    assert host.start_worker(data_dir="data")(f"user({first!r}), user({second!r})") == ["ann", None]
+
+
+@needs_root
+@pytest.mark.long
+def test_containers_with_one_volume_and_network_share_the_store(host):
+    data_dir = "a directory with a path that is too long for the address of a socket" * 2
+    web, tasks = (host.start_worker(*container(), data_dir=data_dir) for _ in range(2))
+    key = web("log_in()")
+    tasks(f"session().delete({key!r})")
+    assert web(f"user({key!r})") is None
+    assert len(host.agents()) == 1
+    assert len(tasks("alive()")) == 2
+
+
+@needs_root
+@pytest.mark.long
+def test_container_with_its_own_network_warns_of_the_other_agent(host):
+    for worker in [host.start_worker(*container("--net"), data_dir="data") for _ in range(2)]:
+        worker("log_in()")
+    until(lambda: "host_agent.separate_store" in worker("log_in()\nevents()"), 30, interval=0.2)
+
+
+@needs_root
+@pytest.mark.long
+def test_container_that_exits_has_its_changes_on_disk(host):
+    job = host.start_worker(*container(), data_dir="data")
+    job.send("""
+        import atexit
+        atexit.register(cache().set, 'last', 1)
+        cache().set_many({str(key): os.urandom(2000) for key in range(2000)})
+        cache().clear()
+        limits().incr(*LIMIT), limits().incr(*LIMIT)
+    """)
+    job.stop()
+    assert not host.agents()
+    site = host.start_worker(data_dir="data")
+    assert site("cache().keys('*'), limits().get(LIMIT[0])") == [["last"], 2]
+
+
+@needs_root
+@pytest.mark.long
+def test_full_disk_fails_calls_but_no_import_and_then_passes(host):
+    (data := host.directory / "data").mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=20m", "none", data], check=True)
+    try:
+        key = host.start_worker(data_dir="data")("log_in()")
+        host.kill_all()
+        subprocess.run(["dd", "if=/dev/zero", f"of={data}/log"], check=False, capture_output=True)
+        worker = host.start_worker(data_dir="data")
+        worker("session(), cache()\nNone")
+        agent = host.agent
+        errors = [worker(f'evaluate("user({key!r})")') for _ in range(5)]
+        assert all("space" in error for error in errors)
+        assert host.agent == agent
+        (data / "log").unlink()
+        until(lambda: "ann" in worker(f'evaluate("user({key!r})")'))
+    finally:
+        host.kill_all()
+        subprocess.run(["umount", "--lazy", data], check=True)
