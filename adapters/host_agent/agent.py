@@ -372,10 +372,11 @@ class Agent:
         theirs = launch.digests or {VERSION: ""}
         names = [name for name in theirs if theirs[name] != self._digests.get(name)]
         # A mount may give one directory two paths.
-        if launch.data_dir is not None and self._launch.data_dir is not None:
-            names = [
-                name for name in names if name != "data_dir" or os.path.exists(launch.data_dir)
-            ]
+        data_dir = self._launch.data_dir
+        if data_dir is not None and files.identity_of(data_dir) == tuple(
+            launch.data_dir_identity or ()
+        ):
+            names = [name for name in names if name != "data_dir"]
         if names:
             log.warning(
                 "a worker differs from the running agent in %s; %s",

@@ -293,6 +293,8 @@ class AgentClient:
             return False
         if operation == "cache":
             is_read = all(method in CACHE_READS for method, *_ in arguments[-1])
+        elif operation in ("limits.count", "limits.hit_exact"):
+            is_read = not arguments[-1]
         else:
             is_read = not operation or operation in READS
         return is_read or not files.can_write_to(data_dir)

@@ -24,6 +24,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
+from coterie.adapters.host_agent.files import identity_of
 from coterie.adapters.host_agent.inheritance import own_limits, own_surroundings
 from coterie.adapters.host_agent.protocol import ErrorUnpickler, decode_error
 from coterie.adapters.host_agent.settings import digest, digests_of, real_data_dir
@@ -84,6 +85,7 @@ class Launch(NamedTuple):
     """A hash of each setting, so that the agent can name the settings that differ from its own."""
     limits: Sequence[int] = ()
     pid: int = 0
+    data_dir_identity: Sequence[int] | None = None
     created: Sequence[str] = ()
     """The directories that were created for the new agent, from the outermost to `data_dir`."""
     may_be_stopping: bool = False
@@ -119,7 +121,10 @@ class Launch(NamedTuple):
         limits = own_limits()
         parts = self.digests, self.data_dir, (limits, own_surroundings())
         fingerprint = ".".join(map(digest, parts))
-        return self._replace(fingerprint=fingerprint, limits=limits, pid=os.getpid())
+        identity = None if self.data_dir is None else identity_of(self.data_dir)
+        return self._replace(
+            fingerprint=fingerprint, limits=limits, pid=os.getpid(), data_dir_identity=identity
+        )
 
     def __repr__(self) -> str:
         # Error trackers record local variables, and the other fields have secrets.
