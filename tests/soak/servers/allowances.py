@@ -6,12 +6,20 @@
 4. A pause counts as a partition (COORD-24, SHARD-1), so nothing is written during a pause, or
    afterwards until the views agree. Reads do not wait.
 5. The logs may have the errors in `SERVER_ERROR_PATTERN`, and no others.
+6. A service gets `STOP_SECONDS` to stop. Celery gets no call while it stops, because its workers
+   abort their tasks on `SIGTERM`.
+7. A site without `data_dir` never stops both services, and its agent is never killed.
+8. A job from another directory that finds no agent has only the data of its own directory. Until
+   the site has started, such a job only starts a session.
 """
 
 import re
 
 TIMEOUT_SECONDS = 90
 """The time for a process to start, respond or exit. gunicorn's own timeouts are as long."""
+
+STOP_SECONDS = 15
+"""The time from a service's last request until its last exit. An idle agent would stay for 20 s."""
 
 HEALTH_CHECK_SECONDS = 25
 """The time after which uvicorn replaces a silent worker, whether it is paused or exiting."""
@@ -23,14 +31,14 @@ AGREEMENT_TIMEOUT_SECONDS = 30
 """The time until all workers list the same members, and each key has exactly one owner."""
 
 SERVER_ERROR_PATTERN = re.compile(
-    r"^.* Process 'ForkPoolWorker-\d+' pid:\d+ exited with 'signal 9.*"
-    r"|^.* WorkerLostError\('Worker exited prematurely: signal 9.*\n(?:(?!\d{4}-).*\n)+?"
+    r"^.* Process 'ForkPoolWorker-\d+' pid:\d+ exited with 'signal (?:9|15).*"
+    r"|^.* WorkerLostError\('Worker exited prematurely: signal (?:9|15).*\n(?:(?!\d{4}-).*\n)+?"
     r"billiard.exceptions.WorkerLostError.*"
     r"|^.* WorkerLostError\('Worker exited prematurely: exitcode 0.*\n(?:(?!\d{4}-).*\n)+"
     r"(?=.* WorkerLostError\('Worker exited prematurely: signal 9)",
     re.MULTILINE,
 )
-"""Matches Celery's reports of a worker that the history has killed, and of that worker's task.
+"""Matches Celery's reports of a worker that the history has signaled, and of that worker's task.
 
 If a second worker is killed before Celery reports the first worker's task, Celery forgets the first
 signal. It then reports that task with exit code 0, directly before the task of the second worker.

@@ -35,7 +35,7 @@ settings.configure(
         "sharded": {"BACKEND": BACKEND, "LOCATION": "sharded", "OPTIONS": {"SHARDED": True}},
     },
 )
-config = Config.local(os.environ["SOAK_APPLICATION"], data_dir="data")
+config = Config.local(os.environ["SOAK_APPLICATION"], data_dir=os.environ["SOAK_DATA_DIR"] or None)
 use(BlockingNode(config, after_fork="rejoin") if STORAGE == "embedded" else HostAgent(config))
 # Django loads the session engine after the settings. That starts the node or the agent.
 SessionStore = import_module("coterie.adapters.django_sessions").SessionStore

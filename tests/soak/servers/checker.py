@@ -17,11 +17,14 @@ class Checker:
         self._counters = {"counter": None}
         self._entries = dict.fromkeys(KEYS)
 
+    def log_in(self, request):
+        user = f"user-{len(self._sessions)}"
+        self._sessions[request.call("log_in", user)] = user
+
     def write(self, request):
         """Start two sessions and end one, increment the counter, and change sharded entries."""
         for _ in range(2):
-            user = f"user-{len(self._sessions)}"
-            self._sessions[request.call("log_in", user)] = user
+            self.log_in(request)
         ended = self._random.choice([key for key, user in self._sessions.items() if user])
         request.call("log_out", ended)
         self._sessions[ended] = None

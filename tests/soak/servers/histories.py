@@ -10,7 +10,7 @@ import signal
 import tempfile
 import time
 import traceback
-from contextlib import closing
+from contextlib import ExitStack, closing, contextmanager
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -25,11 +25,12 @@ SERVERS = "gunicorn", "gunicorn-preload", "uvicorn", "celery"
 
 STORAGES = "embedded", "agent", "both"
 """With `both`, sessions and counters are in a `HostAgent`, and each worker also has a node. With
-`agent`, no process owns keys.
+`agent`, no process owns keys. A site with a `HostAgent` also runs Celery as a second service.
 """
 
 STEPS = 6
 MIN_WORKERS, MAX_WORKERS = 2, 4
+JOB_DIRECTORIES = "cron", "home"
 START_METHODS = "fork", "spawn", "forkserver"
 ERROR_LINE_PATTERN = re.compile(r"^(?:\S+ \S+ (?:ERROR|CRITICAL) |Traceback).*", re.MULTILINE)
 
@@ -39,17 +40,32 @@ class Setup(NamedTuple):
     storage: str
     max_requests: int
     """The number of requests after which the server recycles a worker, or 0 for never."""
+    has_data_dir: bool = True
+    task_niceness: int = 0
+    """If this is not 0, the agent can tell the two services apart, as it can by control groups."""
+
+    @classmethod
+    def draw(cls, seed, random):
+        server, storage = SERVERS[seed % len(SERVERS)], STORAGES[seed % len(STORAGES)]
+        setup = cls(server, storage, max_requests=random.choice([0, 0, 5]))
+        if storage == "embedded":
+            return setup
+        has_data_dir = storage == "both" or random.random() < 0.5
+        return setup._replace(has_data_dir=has_data_dir, task_niceness=random.choice([0, 1]))
 
     def list_operations(self):
         """Return the names of the methods of `History` that apply to this setup."""
-        names = ["restart", "crash", "kill_worker", "pause", "run_command", "run_pool", "replace"]
+        names = ["restart", "crash"] if self.has_data_dir else []
+        names += ["kill_worker", "pause", "run_command", "run_pool", "replace"]
         if self.server.startswith("gunicorn"):
             names += ["reload", "resize", "upgrade"]
         # If uvicorn also recycles workers, their exits do not show that it has handled a signal.
         if self.server == "uvicorn" and not self.max_requests:
             names += ["reload", "resize"]
         if self.storage != "embedded":
-            names.append("kill_agent")
+            names += ["restart_server", "restart_tasks"] * 2
+            if self.has_data_dir:
+                names += ["kill_agent", "run_job", "run_job_first"]
         if self.max_requests:
             names.append("recycle")
         return names
@@ -60,12 +76,25 @@ class History:
 
     def __init__(self, site, setup, random):
         self._site, self._setup, self._random = site, setup, random
+        self._server, self._tasks = site.server, site.tasks
         self._checker = Checker(random)
         self._size = MIN_WORKERS
         """The number of workers that the server keeps running."""
 
     def _occupy(self, number=None):
-        return self._site.occupy(number or self._size, self._checker.check_data)
+        return self._server.occupy(number or self._size, self._checker.check_data)
+
+    def _occupy_one(self, service):
+        return service.occupy(1, self._checker.check_data)
+
+    @contextmanager
+    def _occupy_all(self):
+        """Yield a request in every worker of every service."""
+        with ExitStack() as stack:
+            requests = stack.enter_context(self._occupy())
+            if self._tasks is not None:
+                requests = requests + stack.enter_context(self._occupy_one(self._tasks))
+            yield requests
 
     def _write_and_check(self, writer, readers):
         self._checker.write(writer)
@@ -74,22 +103,30 @@ class History:
 
     def check(self):
         """Check the data and the keys of every worker, and that all workers see a new write."""
-        with self._occupy() as requests:
+        with self._occupy_all() as requests:
             if self._setup.storage != "agent":
                 check_ownership(requests)
             self._write_and_check(self._random.choice(requests), requests)
 
     def start(self):
-        self._site.start(self._size)
+        self._server.start(self._size)
+        self._start_tasks()
+
+    def _start_tasks(self):
+        if self._tasks is not None:
+            self._tasks.start(1)
 
     def _start_resized(self):
         self._size = self._random.randint(MIN_WORKERS, MAX_WORKERS)
-        self.start()
+        self._server.start(self._size)
 
     def stop(self):
-        """Stop the server and the agent, as a service manager does, during a request."""
+        """Stop the task worker, and then stop the server and all agents during a request."""
+        if self._tasks is not None:
+            self._tasks.terminate()
+            self._tasks.wait_until_stopped()
         with self._occupy() as requests:
-            processes = [self._site.master, *self._site.host.agents()]
+            processes = [self._server.master, *self._site.host.agents()]
             for process in processes:
                 process.terminate()
             self._checker.write(self._keep_one(requests))
@@ -108,21 +145,51 @@ class History:
         if self._random.random() < 0.3:
             self.run_command()
         self._start_resized()
+        self._start_tasks()
+
+    def restart_server(self):
+        self._stop_service(self._server, survivor=self._tasks)
+        self._start_resized()
+
+    def restart_tasks(self):
+        self._stop_service(self._tasks, survivor=self._server)
+        self._start_tasks()
+
+    def _stop_service(self, service, survivor):
+        """Stop `service` as systemd does, while `survivor` is either busy or idle."""
+        is_survivor_busy, is_request_slow = (self._random.random() < 0.5 for _ in range(2))
+        with ExitStack() as stack:
+            requests = []
+            if service.program != "celery":
+                requests += stack.enter_context(self._occupy_one(service))
+            if is_survivor_busy:
+                requests += stack.enter_context(self._occupy_one(survivor))
+            agents = {*self._site.host.agents()} & {*service.list_processes()}
+            service.terminate()
+            # A request that outlasts the agent starts a successor, which no signal will reach.
+            if is_request_slow and requests:
+                wait_for_exit(agents)
+            for request in requests:
+                self._write_and_check(request, requests)
+        service.wait_until_stopped()
+        with self._occupy_one(survivor) as (request,):
+            self._checker.write(request)
 
     def crash(self):
         self._site.kill_all()
         self._start_resized()
+        self._start_tasks()
 
     def reload(self):
         """Send `SIGHUP` during a slow request."""
         with self._occupy() as requests:
-            self._site.master.send_signal(signal.SIGHUP)
+            self._server.master.send_signal(signal.SIGHUP)
             # uvicorn replaces one worker at a time, so a slow request can delay all new workers.
             if self._setup.server == "uvicorn":
                 self._checker.write(self._keep_one(requests))
             else:
                 self._overlap(requests)
-                self._size = self._site.configured_workers
+                self._size = self._server.configured_workers
         wait_for_exit([request.process for request in requests])
 
     def _overlap(self, old_requests):
@@ -134,7 +201,7 @@ class History:
 
     def replace(self):
         """Start a second server while the first one finishes its requests."""
-        old = self._site.master
+        old = self._server.master
         with self._occupy() as requests:
             old.terminate()
             self._start_resized()
@@ -143,21 +210,21 @@ class History:
 
     def upgrade(self):
         """Have gunicorn start a new master with `SIGUSR2`, and stop the old master."""
-        old = self._site.master
+        old = self._server.master
         with self._occupy() as requests:
             old.send_signal(signal.SIGUSR2)
             with self._occupy(1) as (new,):
-                self._site.master = new.process.parent()
+                self._server.master = new.process.parent()
             old.terminate()
             self._overlap(requests)
         wait_for_exit([old])
-        self._size = self._site.configured_workers
+        self._size = self._server.configured_workers
 
     def resize(self):
         """Add or remove a worker with `SIGTTIN` or `SIGTTOU`."""
         is_growing = self._size <= self._random.randrange(MIN_WORKERS, MAX_WORKERS)
         with self._occupy() as requests:
-            self._site.master.send_signal(signal.SIGTTIN if is_growing else signal.SIGTTOU)
+            self._server.master.send_signal(signal.SIGTTIN if is_growing else signal.SIGTTOU)
             self._checker.write(self._keep_one(requests))
         self._size += 1 if is_growing else -1
         if not is_growing:
@@ -176,7 +243,8 @@ class History:
             kill(victim.process)
 
     def kill_agent(self):
-        kill(self._site.host.agent)
+        """Kill the oldest agent. A job may have left a second agent running."""
+        kill(min(self._site.host.agents(), key=lambda agent: agent.create_time()))
 
     def pause(self):
         """Freeze a worker while the other workers and a new process read."""
@@ -194,6 +262,28 @@ class History:
             self._checker.check_data(command)
             self._checker.write(command)
 
+    def _run_job(self):
+        """Run a command for which the relative `data_dir` leads to another directory."""
+        return self._site.run_command(self._random.choice(JOB_DIRECTORIES))
+
+    def run_job(self):
+        """Read, write and delete in a job beside the running site."""
+        with self._run_job() as job, self._occupy(1) as (worker,):
+            self._checker.check_data(job)
+            self._write_and_check(job, [job, worker])
+            self._write_and_check(worker, [job])
+            self._checker.write(job)
+
+    def run_job_first(self):
+        """Start the site while a job runs, so that the first agent has the job's directory."""
+        self.stop()
+        with self._run_job() as job:
+            self._checker.log_in(job)
+            self.start()
+            with self._occupy(1) as (worker,):
+                self._write_and_check(worker, [job])
+            self._checker.write(job)
+
     def run_pool(self):
         """Terminate a pool in a command, and write from a pool of a worker."""
         method = self._random.choice(START_METHODS)
@@ -209,8 +299,7 @@ class History:
 def run_server_history(seed, operations=()):
     """Run the history `seed`, or only `operations` in its setup, and return the violations."""
     random = Random(seed)
-    server, storage = SERVERS[seed % len(SERVERS)], STORAGES[seed % len(STORAGES)]
-    setup = Setup(server, storage, max_requests=random.choice([0, 0, 5]))
+    setup = Setup.draw(seed, random)
     drawn = random.choices(setup.list_operations(), k=STEPS)
     operations = operations or drawn
     print(f"--server-history {seed} --operations {' '.join(operations)}\n  {setup}", flush=True)

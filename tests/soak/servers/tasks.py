@@ -1,5 +1,6 @@
-"""Runs `application` under Celery. Each line appended to the file `tasks` becomes a task."""
+"""Runs `application` under Celery. Each line appended to the file `$SOAK_TASKS` becomes a task."""
 
+import os
 import threading
 import time
 
@@ -20,7 +21,7 @@ serve_checker = app.task(application.serve_checker)
 
 
 def forward_tasks():
-    with open("tasks") as file:
+    with open(os.environ["SOAK_TASKS"]) as file:
         while True:
             for path in file.read().split():
                 serve_checker.delay(path)
