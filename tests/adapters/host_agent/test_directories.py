@@ -32,7 +32,7 @@ def test_site_has_its_data_beside_a_job_from_another_directory(host):
     assert job(f"user({keys[0]!r})") is None
     assert f"{host.directory}/home/data" in job("records.buffer[0].getMessage()")
     site = host.start_worker(data_dir="data")
-    assert site(f"user({keys[0]!r})") == "ann"
+    assert site(f"contents({keys})") == CONTENTS
     assert "host_agent.second_agent" in site("events()")
     job(f"session().delete({keys[0]!r})")
     assert site(f"user({keys[0]!r})") is None
