@@ -7,9 +7,10 @@ Operations are called by name, so that a worker of an agent does not import the 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
+from coterie.adapters import event_loops
 from coterie.adapters.shared_node import given_agent, started_node
 
 
@@ -32,12 +33,10 @@ def run(operation: str, *arguments: Any, may_retry: bool = True) -> Any:
 
 
 async def run_async(operation: str, *arguments: Any, may_retry: bool = True) -> Any:
-    """Run `operation` like `run`, without blocking the asyncio event loop."""
-    import asyncio
-
+    """Run `operation` like `run`, without blocking the event loop."""
     if (agent := given_agent()) is not None:
         return await agent.call_async(operation, arguments, may_retry=may_retry)
-    return await asyncio.to_thread(run, operation, *arguments)
+    return await event_loops.to_thread(partial(run, operation, *arguments))
 
 
 @cache

@@ -16,7 +16,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -24,6 +24,7 @@ from glob import escape, glob
 from typing import Any, ClassVar
 from weakref import WeakSet
 
+from coterie.adapters import event_loops
 from coterie.adapters.host_agent import files
 from coterie.adapters.host_agent.connections import (
     MAX_ATTEMPTS,
@@ -46,6 +47,7 @@ from coterie.adapters.host_agent.protocol import (
 from coterie.adapters.host_agent.settings import embedded_config
 from coterie.node.configuration.config import Config
 from coterie.node.errors import ConfigError, NodeError, StartError, TransientConfigError
+from coterie.node.initial_data import may_block
 from coterie.node.logs.events import log_event
 from coterie.node.process_family import as_service_user, when_worker_is_set_up
 from coterie.node.storage.file_owners import ROOT, describe_user
@@ -112,17 +114,21 @@ class AgentClient:
         """
         if self._has_started or self._has_connected or self.is_service:
             return
+        if may_block():
+            self._start(may_raise=True)
+        else:
+            # An event loop must keep running, and its first call waits for the agent anyway.
+            _start_thread(partial(self._start, may_raise=False))
+        self._has_started = True
+
+    def _start(self, *, may_raise: bool) -> None:
         try:
             self._connect(deadline=monotonic() + IMPORT_WAIT_SECONDS)
-        except (NodeError, OSError) as error:
-            is_wrong = isinstance(error, ConfigError) and not isinstance(
-                error, TransientConfigError
-            )
-            if is_wrong or isinstance(error.__cause__, NotADirectoryError | FileExistsError):
+        except (NodeError, OSError, ImportError) as error:
+            if may_raise and _is_wrong_setting(error):
                 raise
             event = log_event("host_agent.unavailable", "reason")
             enabled_log().warning("the coterie host agent is unavailable: %s", error, extra=event)
-        self._has_started = True
 
     def close(self) -> None:
         """Stop counting as a worker."""
@@ -161,7 +167,7 @@ class AgentClient:
         return result
 
     async def call_async(self, operation: str, arguments: Sequence[Any], *, may_retry: bool) -> Any:
-        """Run `operation` like `call`, without blocking the asyncio event loop."""
+        """Run `operation` like `call`, without blocking the event loop."""
         self._drop_unfit_connections(operation, arguments)
         request = encode((operation, arguments))
         connect = partial(self._connect_async, operation, arguments)
@@ -201,8 +207,6 @@ class AgentClient:
 
     async def _connect_async(self, operation: str, arguments: Sequence[Any]) -> Channel:
         """Connect like `_connect`, but use a thread only if the agent is not listening."""
-        import asyncio
-
         with self._connecting():
             channel = self._find_agent(operation, arguments)
         if channel is not None:
@@ -214,7 +218,7 @@ class AgentClient:
                 self.connections.on_failure(channel, error, may_retry=True)
             else:
                 return self._accept(channel, response)
-        return await asyncio.to_thread(self._connect, operation, arguments)
+        return await event_loops.to_thread(partial(self._connect, operation, arguments))
 
     @contextmanager
     def _connecting(self) -> Iterator[None]:
@@ -381,8 +385,7 @@ class AgentClient:
             if is_master:
                 return
         self._watching_pid = os.getpid()
-        with suppress(RuntimeError):
-            threading.Thread(target=self._restart_agent, name="coterie", daemon=True).start()
+        _start_thread(self._restart_agent)
 
     def _restart_agent(self) -> None:
         while not self._is_closed and not self._is_exiting:
@@ -395,6 +398,19 @@ class AgentClient:
                     channel.sock.settimeout(None)
                     channel.sock.recv(1)
             time.sleep(TICK_SECONDS)
+
+
+def _is_wrong_setting(error: Exception) -> bool:
+    """Return whether a start that has failed with `error` can never succeed with these settings."""
+    if isinstance(error, ConfigError | ImportError):
+        return not isinstance(error, TransientConfigError)
+    return isinstance(error.__cause__, NotADirectoryError | FileExistsError)
+
+
+def _start_thread(function: Callable[[], None]) -> None:
+    # If the system allows no thread, the next call starts the agent.
+    with suppress(RuntimeError):
+        threading.Thread(target=function, name="coterie", daemon=True).start()
 
 
 def connect_to_agent(application: str, data_dir: str | None = None) -> Channel | None:

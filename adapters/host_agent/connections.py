@@ -1,6 +1,6 @@
 """Sends a worker's requests to its agent, over a bounded number of connections.
 
-Each call has a connection to itself and takes no mutex, so threads, greenlets, asyncio tasks and
+Each call has a connection to itself and takes no mutex, so threads, greenlets, tasks and
 signal handlers can all make calls. A connection closes when it is garbage-collected.
 
 Timeouts are counted in ticks of a second, and not read from a clock. Suppose that one request
@@ -15,10 +15,11 @@ import os
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from threading import get_native_id
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from coterie.adapters import event_loops
 from coterie.adapters.host_agent.launch import enabled_log
 from coterie.adapters.host_agent.protocol import (
     RECEIVE_BYTES,
@@ -30,9 +31,6 @@ from coterie.adapters.host_agent.protocol import (
 )
 from coterie.node.errors import CallTimeout, NodeError
 from coterie.node.logs.events import log_event
-
-if TYPE_CHECKING:
-    import asyncio
 
 TICK_SECONDS = 1.0
 
@@ -115,7 +113,7 @@ class Connections:
     async def call_async(
         self, request: bytes, connect: Callable[[], Awaitable[Channel]], *, may_retry: bool
     ) -> Any:
-        """Send `request` like `call`, without blocking the asyncio event loop."""
+        """Send `request` like `call`, without blocking the event loop."""
         self._notice_fork()
         timeouts = self._timeouts
         async with self._turns_of_loop():
@@ -186,14 +184,12 @@ class Connections:
                     self._waiters.remove(wakeup.release)
             self._fail_with_earlier_calls(timeouts)
 
-    def _turns_of_loop(self) -> asyncio.Semaphore:
+    def _turns_of_loop(self) -> AbstractAsyncContextManager[None]:
         """Return the running loop's semaphore. A blocking call must never wait for a task."""
-        import asyncio
-
-        loop, state = asyncio.get_running_loop(), self._of_thread
+        loop, state = event_loops.current_loop(), self._of_thread
         if getattr(state, "loop", None) is not loop:
-            state.loop, state.turns = loop, asyncio.Semaphore(MAX_CONNECTIONS)
-        turns: asyncio.Semaphore = state.turns
+            state.loop, state.turns = loop, event_loops.new_semaphore(MAX_CONNECTIONS)
+        turns: AbstractAsyncContextManager[None] = state.turns
         return turns
 
     def _fail_with_earlier_calls(self, timeouts: int) -> None:
@@ -241,7 +237,9 @@ async def exchange_async(channel: Channel, request: bytes, ticks: int) -> list[A
     channel.sock.settimeout(0)
     unsent, silent_ticks = _send_without_blocking(channel, memoryview(request)), 0
     while silent_ticks < ticks:
-        await _wait_for_socket(channel.sock.fileno(), is_sending=bool(unsent))
+        await event_loops.wait_for_socket(
+            channel.sock.fileno(), TICK_SECONDS, is_sending=bool(unsent)
+        )
         try:
             if unsent:
                 unsent = _send(channel, unsent)
@@ -255,20 +253,6 @@ async def exchange_async(channel: Channel, request: bytes, ticks: int) -> list[A
                 channel.sock.settimeout(TICK_SECONDS)
                 return response
     raise SilenceError
-
-
-async def _wait_for_socket(descriptor: int, *, is_sending: bool) -> None:
-    """Wait until the socket is ready, or for one tick."""
-    import asyncio
-
-    loop, event = asyncio.get_running_loop(), asyncio.Event()
-    (loop.add_writer if is_sending else loop.add_reader)(descriptor, event.set)
-    timer = loop.call_later(TICK_SECONDS, event.set)
-    try:
-        await event.wait()
-    finally:
-        timer.cancel()
-        (loop.remove_writer if is_sending else loop.remove_reader)(descriptor)
 
 
 def _send_without_blocking(channel: Channel, unsent: memoryview) -> memoryview:

@@ -11,6 +11,7 @@ import pytest
 from coterie.adapters.host_agent import files
 from coterie.adapters.host_agent.lifetime import LINGER_SECONDS
 from tests.adapters.host_agent.hosts import CONTENTS, WorkerError, has_exited
+from tests.marks import few
 from tests.node.workers import clean_up
 from tests.ports import reserve_port
 from tests.waiting import until
@@ -110,3 +111,28 @@ def test_idle_worker_retains_the_agent(host, loses_files):
     with pytest.raises(psutil.TimeoutExpired):
         host.agent.wait(LINGER_SECONDS + 5)
     assert idle(f"user({key!r})") == "ann"
+
+
+@pytest.mark.parametrize("library", few(["trio", "asyncio"]))
+def test_event_loop_keeps_running_while_the_agent_starts(host, library):
+    # The agent cannot start until the event loop has removed this file.
+    (host.directory / "held").touch()
+    (host.directory / "sitecustomize.py").write_text(
+        "import os, sys, time\n"
+        "while 'coterie-host-agent' in sys.orig_argv and os.path.exists('held'): time.sleep(0.01)"
+    )
+    host.environment["PYTHONPATH"] += f":{host.directory}"
+    assert host.start_worker()(f"""
+        import anyio
+        from coterie.adapters.starsessions import CoterieStore
+        async def main():
+            store, storage, _ = CoterieStore(), limits('async+coterie'), cache()
+            async with anyio.create_task_group() as tasks:
+                for _ in range(40):
+                    tasks.start_soon(storage.incr, *LIMIT)
+                tasks.start_soon(store.write, 'id', bytes(2**20), 60, 60)
+                await anyio.wait_all_tasks_blocked()
+                os.remove('held')
+            return await storage.get(LIMIT[0]), len(await store.read('id', 60)), events()
+        anyio.run(main, backend={library!r})
+    """) == [40, 2**20, []]
