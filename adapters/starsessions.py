@@ -7,6 +7,8 @@ A save waits until the other members have the session, and a deleted session sta
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+
 from starsessions import SessionStore, generate_session_id
 
 from coterie.adapters.dispatch import run_async
@@ -53,3 +55,16 @@ class CoterieStore(SessionStore):
     async def remove(self, session_id: str) -> None:
         """Delete a session."""
         await run_async("sessions.delete", SESSIONS, session_id, BROWSER_SESSION_SECONDS)
+
+    async def scan(self) -> AsyncIterator[tuple[str, bytes]]:
+        """Yield the ID and the data of every session. The caller may remove sessions meanwhile.
+
+        Raises:
+            NodeError: The node is starting, and the list could be incomplete.
+        """
+        next_id = ""
+        while next_id is not None:
+            page, next_id = await run_async("sessions.read_page", SESSIONS, next_id)
+            for session_id, data in page.items():
+                if type(data) is bytes:
+                    yield session_id, data

@@ -6,7 +6,11 @@ from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
 
-SINGLE_PROGRAM_PAGES = {"docs/reference/node.md", "docs/tutorials/first-cluster.md"}
+SINGLE_PROGRAM_PAGES = {
+    "docs/how-to/caches.md",
+    "docs/reference/node.md",
+    "docs/tutorials/first-cluster.md",
+}
 """Pages whose Python blocks run together as one program."""
 
 PAGES = [

@@ -7,13 +7,14 @@ the adjacent release, so the names and arguments of the operations are a wire fo
 from collections.abc import Callable
 from typing import Any
 
-from coterie.adapters.operations import caches, limits, sessions
+from coterie.adapters.operations import caches, limits, session_scan, sessions
 
 OPERATIONS: dict[str, Callable[..., Any]] = {
     "cache": caches.run_calls,
     "sessions.find": sessions.find,
     "sessions.save": sessions.save,
     "sessions.delete": sessions.delete,
+    "sessions.read_page": session_scan.read_page,
     "limits.is_running": limits.is_running,
     "limits.count": limits.count,
     "limits.window": limits.window,

@@ -134,3 +134,23 @@ def test_site_keeps_separate_session_per_client(store):
     ann.get("/leave")
     assert not store().exists(key)
     assert ann.get("/").json() == {"visits": 1}
+
+
+def test_add_stores_only_a_session_that_never_existed(store):
+    assert not store.add("imported-key", {"a": 0}, 0)
+    assert store.add("imported-key", {"a": 1}, timedelta(minutes=1))
+    assert not store.add("imported-key", {"a": 2}, 60)
+    assert store("imported-key")["a"] == 1
+    store().delete("imported-key")
+    assert not store.add("imported-key", {"a": 3}, 60)
+    assert not store().exists("imported-key")
+
+
+def test_scan_omits_a_deleted_session_that_another_member_has_saved(store, node):
+    for key in ("scanned-kept", "scanned-gone"):
+        store.add(key, {"key": key}, 60)
+    saved = node.map("django sessions")["scanned-gone"]
+    store().delete("scanned-gone")
+    node.map("django sessions")["scanned-gone"] = saved
+    found = [data for key, data in store.scan() if key.startswith("scanned-")]
+    assert found == [{"key": "scanned-kept"}]
