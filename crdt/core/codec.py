@@ -49,7 +49,7 @@ from itertools import accumulate, chain, pairwise, repeat, starmap
 from operator import itemgetter, sub
 from typing import Any
 
-import msgpack
+from coterie.crdt.core.values import pack_small as pack_small  # noqa: PLC0414
 
 from .context import BASELINE_ID_BYTES, MAX_COUNTER, NO_BASELINE, Baseline, CausalContext, Span
 from .errors import CrdtError
@@ -84,9 +84,6 @@ MAX_EXTRA_CONTEXT_SPANS = 2**20
 the dots seen for a single key. The receiver copies `known` for each key that has `beyond` dots, so
 without a limit a short message could consume a lot of memory.
 """
-
-pack_small: Callable[[Any], bytes] = msgpack.Packer().pack
-"""Equivalent to `values.pack`, but reuses its buffer. About three times faster for small inputs."""
 
 
 # Encoding.

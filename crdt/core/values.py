@@ -9,7 +9,7 @@ the replica.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any
 
@@ -44,7 +44,14 @@ EXPIRING_EXT_CODE, EXPIRY_BYTES = 2, 6
 _new_extension = partial(tuple.__new__, msgpack.ExtType)
 """Creates an `ExtType` from a pair, without the constructor's validation, which costs far more."""
 
-_pack_scalar = msgpack.Packer().pack
+pack_small: Callable[[Any], bytes] = (
+    msgpack.packb if msgpack.Packer.__module__ == "msgpack.fallback" else msgpack.Packer().pack
+)
+"""Equivalent to `pack`, but reuses its buffer. About three times faster for small inputs.
+
+Threads can share only the packer that is written in C. msgpack falls back to a packer in Python if
+its extension is missing, as is usual for an old release on a new interpreter.
+"""
 
 
 Expiring = tuple[int, bytes]
@@ -291,7 +298,7 @@ def check_expiring(payload: Any) -> Expiring | Value:
     expires_at, content = int.from_bytes(data[:EXPIRY_BYTES]), data[EXPIRY_BYTES:]
     value = unpack(content) if content else None
     if type(value) in SCALARS and len(content) <= MAX_VALUE_BYTES:
-        return expires_at, _pack_scalar(value)
+        return expires_at, pack_small(value)
     return expires_at, pack(check_value(value))
 
 

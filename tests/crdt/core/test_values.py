@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import math
+import os
+import subprocess
+import sys
 from collections import OrderedDict
 from enum import Enum
 from typing import Any, NamedTuple
@@ -254,3 +257,17 @@ def test_arbitrary_bytes_unpack_or_raise_crdt_error(data: bytes) -> None:
 def test_non_string_dict_key_is_malformed() -> None:
     with pytest.raises(CrdtError):
         unpack(b"\x81\x01\x01")
+
+
+def test_pack_small_can_be_interrupted_without_the_c_extension_of_msgpack() -> None:
+    """A nested call stands for another thread that packs a value in the meantime."""
+    program = """
+from coterie.crdt.core.values import pack, pack_small
+class Interrupted(list):
+    def __len__(self):
+        pack_small("other")
+        return 0
+assert pack_small([1, Interrupted()]) == pack([1, []])
+"""
+    environment = {**os.environ, "MSGPACK_PUREPYTHON": "1"}
+    subprocess.run([sys.executable, "-P", "-c", program], env=environment, check=True)
