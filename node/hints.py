@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Sequence
 
 REQUIREMENTS = {
-    "": "trio>=0.29 msgpack>=1.1 pynacl>=1.6 sortedcontainers>=2.4",
+    "": "trio>=0.29 msgpack>=1.0 pynacl>=1.6 sortedcontainers>=2.4",
     "agent": "starlette>=1.0 httptools>=0.6 h2>=4.1 rich>=13.9 h11>=0.14 psutil>=6",
     "dns": "dnspython>=2.7",
     "grpc": "protobuf>=5.29",

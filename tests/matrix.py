@@ -40,10 +40,11 @@ INTERPRETER_TESTS = ("tests/node/threaded/test_interpreter.py",)
 """The tests that depend most on the Python version."""
 
 DEPENDENCY_TESTS = (
+    "tests/adapters/test_flask_caching.py",
     "tests/agent/http/test_conformance.py",
     "tests/node/configuration/test_warnings.py",
 )
-"""The tests that depend most on the versions of h2, httptools and PyNaCl."""
+"""The tests that depend most on the versions of the libraries."""
 
 QUICK_FILTER = "not (extra_bench or extra_dask or vanished)"
 

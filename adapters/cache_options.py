@@ -1,0 +1,80 @@
+"""Checks the options of the cache backends.
+
+Options often come from environment variables, or from the settings of a Redis backend. A value that
+would be misread raises `ValueError` with the option's name. An unknown option only causes a
+warning, because the cache works without it.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Collection, Iterable
+from difflib import get_close_matches
+from numbers import Real
+from typing import Any, cast
+
+from coterie.node.configuration.sizes import parse_size
+
+FALSE_WORDS = frozenset("0 f false n no off none null disabled".split())
+"""Strings that a user means as false, but that Python takes as true."""
+
+_warned_messages: set[str] = set()
+"""Django creates a backend for each thread, and each would otherwise repeat the warnings."""
+
+
+def invalid_option(option: str, expected: str, value: object) -> ValueError:
+    """Return the error for an invalid `value` of `option`."""
+    return ValueError(f"the cache option {option} must be {expected}, got {value!r}")
+
+
+def warn_of_unknown(options: Iterable[object], known: Collection[str], place: str) -> None:
+    """Warn once per process of each of `options` that is not `known`."""
+    spellings = {option.lower(): option for option in known}
+    for option in options:
+        if option not in known:
+            message = f"coterie ignores the unknown cache option {option!r} in {place}"
+            for match in get_close_matches(str(option).lower(), spellings, n=1, cutoff=0.75):
+                message += f"; did you mean {spellings[match]!r}?"
+            if message not in _warned_messages:
+                _warned_messages.add(message)
+                # Django's `LOGGING` often disables existing loggers, so a log record could be lost.
+                warnings.warn(message, stacklevel=3)
+
+
+def check_flag(option: str, value: object) -> bool | None:
+    """Return `value` as a bool, or None if the option is not set."""
+    if isinstance(value, str) and value.strip().lower() in FALSE_WORDS:
+        raise invalid_option(option, "True or False instead of a string", value)
+    return None if value is None else bool(value)
+
+
+def check_max_entries(option: str, value: Any) -> int:
+    """Return `value` as a number of entries, where 0 means no limit."""
+    is_number = isinstance(value, Real) and not isinstance(value, bool)
+    if not (is_number and value >= 0):
+        raise invalid_option(option, "a number of entries, or 0 for no limit", value)
+    return 0 if value >= 2**63 else math.ceil(cast("float", value))
+
+
+def check_max_bytes(option: str, value: object) -> int | None:
+    """Return a size such as ``64MiB`` in bytes, or None if the option is not set."""
+    try:
+        return None if value is None else parse_size(value)
+    except ValueError as error:
+        raise ValueError(f"the cache option {option} {error}") from None
+
+
+def check_agent(option: str, value: object) -> str | None:
+    """Return the address of an agent, or None if the option is not set."""
+    if value is None:
+        return None
+    from coterie.agent.client import Client
+
+    if not isinstance(value, str):
+        raise invalid_option(option, "a string such as 'unix:/run/coterie/agent.sock'", value)
+    try:
+        Client(value).close()
+    except ValueError as error:
+        raise ValueError(f"the cache option {option} is invalid: {error}") from None
+    return value
