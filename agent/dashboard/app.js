@@ -2,6 +2,7 @@
 
 import { Convergence, Events } from "./activity.js";
 import { LiveStream, coalesced, logOut, read } from "./agent.js";
+import { Caches } from "./caches.js";
 import { DiagnosticsDialog } from "./diagnostics.js";
 import { Coordination, PresenceDialog } from "./coordination.js";
 import { Data } from "./data.js";
@@ -20,7 +21,7 @@ const POLL_INTERVAL_MS = 5000; // For data that the agent must fetch from other 
 class App extends Component {
   state = {
     live: null, lost: false, login: null, dialog: "", member: "", service: "", topic: null,
-    agreement: null, history: [], cases: null, unreached: [], events: [], services: [],
+    agreement: null, history: [], cases: null, unreached: [], events: [], services: [], caches: [],
     coordination: { presence: [], leaders: [], limits: [] },
   };
   number = 0;
@@ -38,6 +39,7 @@ class App extends Component {
       this.pollMembers();
       this.pollData();
       this.pollCoordination();
+      this.pollCaches();
     }, POLL_INTERVAL_MS);
     document.addEventListener("keydown", (event) => {
       const field = event.target.closest("input, textarea, select");
@@ -59,6 +61,7 @@ class App extends Component {
       const previous = this.state.live;
       if (!previous) this.pollMembers();
       if (!previous) this.pollCoordination();
+      if (!previous) this.pollCaches();
       if (previous?.version !== event.version) this.pollData();
       document.title = `${event.name} · coterie`;
       this.setState({ live: event, lost: false, login: null });
@@ -97,7 +100,10 @@ class App extends Component {
   /** Fetches presence, leaders and rate limits. */
   pollCoordination = coalesced(async () => this.setState({ coordination: await read("v1/dashboard/coordination") }));
 
-  render(_, { live, lost, login, dialog, member, service, topic, agreement, coordination, history, cases, unreached, events, services }) {
+  /** Fetches the statistics of the caches. Reads change them without changing the data. */
+  pollCaches = coalesced(async () => this.setState({ caches: (await read("v1/caches")).caches }));
+
+  render(_, { live, lost, login, dialog, member, service, topic, agreement, coordination, history, cases, unreached, events, services, caches }) {
     if (login !== null) return html`<${Login} reason=${login} onDone=${() => this.live.start()} />`;
     if (!live) return html`<main class="login">${lost ? html`<p class="soft">The agent is not responding.</p>` : html`<${Loading} />`}</main>`;
     const onOpen = (name) => this.setState({ member: name });
@@ -117,6 +123,7 @@ class App extends Component {
         <${Events} events=${events} />
         <${Services} services=${services} onOpen=${(name) => this.setState({ service: name })} />
         <${Coordination} ...${coordination} onOpen=${(name) => this.setState({ topic: name })} />
+        <${Caches} caches=${caches} />
         <${Data} live=${live} />
       </main>
       ${selected && html`<${MemberDialog} key=${selected.id} member=${selected} onClose=${onClose} />`}

@@ -10,6 +10,7 @@ from urllib.parse import urlencode
 
 import pytest
 
+from coterie.adapters.cachelib import CoterieCache
 from coterie.cli.demo.cluster import Cluster
 from tests.urls import urlopen
 from tests.waiting import until
@@ -99,6 +100,7 @@ def test_prometheus_scrapes_a_cluster(cluster, tmp_path):
         assert ask("count by (member) (coterie_member_info)") == {
             (agent.name,): 1 for agent in cluster.agents
         }
+        read_cache(first)
         check_names(first)
         check_board(prometheus)
 
@@ -108,6 +110,12 @@ def test_prometheus_scrapes_a_cluster(cluster, tmp_path):
         until(lambda: ask("sum(up)") == {(): 2})
         pending = {("CoterieAgentDown",): 1, ("CoterieMemberMissing",): 1}
         until(lambda: ask("count by (alertname) (ALERTS)") == pending)
+
+
+def read_cache(agent):
+    cache = CoterieCache("pages", agent=agent.http)
+    cache.set("/", "text")
+    assert cache.get_many("/", "/missing") == ["text", None]
 
 
 def check_names(agent):
