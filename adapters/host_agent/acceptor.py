@@ -92,6 +92,8 @@ class Acceptor:
     def __init__(self, serve: Callable[[Connection], None], check: Callable[[], None]) -> None:
         self._serve, self._check = serve, check
         self.connections: set[Connection] = set()
+        self.pids: set[int] = set()
+        """The processes that have connected. The agent removes those that have exited."""
         self._listeners: dict[Path, Listener] = {}
         self._selector = DefaultSelector()
         self._wakeup, self._woken = socket.socketpair()
@@ -176,6 +178,7 @@ class Acceptor:
         try:
             sock, _ = listener.accept()
             sock.settimeout(None)
+            self.pids.add(files.peer_of(sock)[0])
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, RECEIVE_TIMEOUT)
         except OSError as error:
             event = log_event("host_agent.overloaded", "reason")

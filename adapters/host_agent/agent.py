@@ -32,11 +32,13 @@ from coterie.adapters.host_agent.lifetime import Lifetime
 from coterie.adapters.host_agent.protocol import DESCRIBE, FLUSH, RETIRE, Channel, monotonic
 from coterie.adapters.host_agent.server import Server, WarningQueue
 from coterie.adapters.host_agent.settings import VERSION, digests_of, embedded_config
+from coterie.adapters.operations import limits
 from coterie.adapters.shared_node import shared_node, use
 from coterie.node import BlockingNode, Config, NodeError, StartError, internal_api
 from coterie.node.local_group.runtime_dirs import directory_name
 from coterie.node.logs.events import log_event
 from coterie.node.storage.file_owners import ROOT
+from coterie.node.storage.remedies import REMEDY_DISK_SPACE
 
 log = logging.getLogger("coterie")
 
@@ -100,7 +102,8 @@ class Agent:
         self._database: tuple[Path, object] | None = None
         self._displaced_at: float | None = None
         """When another agent was found in the place of this agent's deleted files."""
-        self._must_renew_files = self._is_retired = False
+        self._must_renew_files = self._is_retired = self._should_exit_if_alone = False
+        self._is_disk_full = False
         self._retry_at: dict[str, float] = {}
         """When to try again with each fingerprint whose agent has failed to start."""
         self._warnings = WarningQueue()
@@ -188,16 +191,16 @@ class Agent:
     def start_node(self, snapshot: BinaryIO | None = None) -> None:
         """Start the node, merge the data of earlier agents, and let the server apply requests."""
         node = BlockingNode(self._config)
-        # The agent runs no application code, so `node.owner` must never assign work to it.
-        internal_api.own_no_keys(node)
+        internal_api.mark_host_agent(node)
         node.start()
+        merged = []
         try:
             # The workers' operations run on the node that is passed to `use`.
             use(node)
             if snapshot is not None:
                 internal_api.load_snapshot(node, snapshot)
             if self._main_agent is None:
-                storage.merge_left_snapshot(node, self._snapshot_paths)
+                merged = storage.merge_left_snapshot(node, self._snapshot_paths)
             else:
                 # Wait for the main agent's data, since the directory may lack a recent logout.
                 shared_node()
@@ -206,6 +209,7 @@ class Agent:
             with suppress(NodeError):
                 node.close()
             raise
+        files.remove(merged)
         database = internal_api.database_path(node)
         self._database = None if database is None else (database, files.identity_of(database))
         self._node, self._must_renew_files = node, True
@@ -228,6 +232,7 @@ class Agent:
                 )
                 if not is_blocked or monotonic() > deadline or self.lifetime.is_ending:
                     seconds = monotonic() - began_at
+                    self._is_disk_full = REMEDY_DISK_SPACE in str(error)
                     self._server.fail(error, 0 if seconds < QUICK_START_SECONDS else 2 * seconds)
                     return
             time.sleep(CHECK_INTERVAL_SECONDS)
@@ -246,6 +251,13 @@ class Agent:
     def run_command(self, command: str) -> Any:
         """Return the result of a command of `protocol.py`."""
         node = self._node
+        if command == FLUSH and self._leaves_no_traces():
+            # The command's container or service may end with the command, so clean up at once.
+            self._should_exit_if_alone = True
+            self._server.has_news.set()
+            deadline = monotonic() + DELETED_FILES_SECONDS
+            while self._should_exit_if_alone and monotonic() < deadline:
+                time.sleep(0.02)
         if command == FLUSH and node is not None:
             # A node that is leaving commits on its own.
             with suppress(NodeError):
@@ -316,15 +328,14 @@ class Agent:
         """Look after the node and its data. Return False if a new process must take over."""
         server, node = self._server, self._node
         if node is None:
-            # A worker with other settings may be able to start an agent.
-            is_in_the_way = not all(map(self._has_own_settings, server.fingerprints()))
+            is_in_the_way = not all(map(self._would_fail_too, server.fingerprints()))
             if (is_in_the_way or not workers) and not self._is_service:
                 return False
             is_due = monotonic() > server.failing_until + START_RETRY_SECONDS
             if is_due or server.is_holding_since(server.failing_until):
                 self.try_to_start_node()
             return True
-        if not self.has_its_database():
+        if is_replaced := not self.has_its_database():
             log.error(
                 "the data in %s was deleted or replaced while the agent was running",
                 self._launch.data_dir,
@@ -334,13 +345,24 @@ class Agent:
             # A node that fails meanwhile is noticed in the next round.
             with suppress(NodeError, OSError):
                 if self._main_agent is None:
-                    storage.merge_left_snapshot(node, self._snapshot_paths)
+                    files.remove(storage.merge_left_snapshot(node, self._snapshot_paths))
                 if self._directory is not None:
                     self._directory.warn_of_strangers(node)
             return True
         server.pause()
         self._stop_node()
-        return self._is_service
+        # A disk that is nearly full stops one node after another. If this restart fails, the cause
+        # may lie in the process.
+        if not is_replaced:
+            self.try_to_start_node()
+        return self._is_service or self.is_running
+
+    def _would_fail_too(self, fingerprint: str) -> bool:
+        """Return whether the agent of a worker would fail to start, as this agent has."""
+        own, theirs = map(Fingerprint.parse, (self._launch.fingerprint, fingerprint))
+        return own.settings == theirs.settings or (
+            self._is_disk_full and own.data_dir == theirs.data_dir
+        )
 
     def _must_exit(self, workers: set[str]) -> bool:
         # Give this node and that of the other agent time to find each other.
@@ -350,8 +372,12 @@ class Agent:
             return self.lifetime.is_terminated
         if self._is_retired or (self._main_agent is not None and _has_exited(self._main_agent)):
             return True
-        launches, is_blocking = [*self._server.launches.values()], self._may_block_other_user()
-        return self.lifetime.is_over(workers, launches, self._server.pids, is_blocking=is_blocking)
+        if self._should_exit_if_alone and not workers:
+            return True
+        self._should_exit_if_alone = False
+        return self.lifetime.is_over(
+            workers, self._server, is_blocking=self._may_block_other_user()
+        )
 
     def _may_block_other_user(self) -> bool:
         """Return whether this agent may be that of a command, and loses nothing by exiting."""
@@ -459,7 +485,7 @@ class Agent:
         """Stop, and leave the data behind for the workers that cannot load it from a directory."""
         self._server.pause()
         workers = self._worker_locks.fingerprints() | self._server.fingerprints()
-        is_main, is_unused = self._main_agent is None, self._is_unused()
+        is_main, leaves_no_traces = self._main_agent is None, self._leaves_no_traces()
         if is_main and workers and self.lifetime.is_terminated and not self._is_service:
             files.touch(files.paths_of(self._application, files.STOPPED))
         own = Fingerprint.parse(self._launch.fingerprint).data_dir
@@ -471,16 +497,21 @@ class Agent:
         if is_main and is_awaited and self.is_running and self._has_data():
             self._leave_snapshot(self._take_snapshot)
         self._stop_node()
-        if self._directory is not None and is_unused and not workers:
+        if self._directory is not None and leaves_no_traces and not workers:
             self._directory.remove_traces()
         self.stop()
 
-    def _is_unused(self) -> bool:
-        """Return whether no call was made, and any data is only a copy of other members' data."""
-        node = self._node
-        if self._server.has_served or self._is_service or self.lifetime.is_terminated:
+    def _leaves_no_traces(self) -> bool:
+        """Return whether the directory was empty, and has at most a copy of other hosts' data."""
+        node, directory = self._node, self._directory
+        if directory is None or not directory.was_empty or self._server.has_served:
             return False
-        return node is None or (self.is_running and internal_api.is_dispensable(node))
+        if node is None or self._is_service or not self.is_running:
+            return node is None and not self._is_service
+        # The other hosts may be stopping too.
+        if self.lifetime.is_terminated:
+            return not internal_api.has_data(node)
+        return internal_api.is_dispensable(node)
 
     def _take_snapshot(self) -> BinaryIO:
         assert self._node is not None
@@ -503,6 +534,7 @@ class Agent:
             if self._node is not None:
                 self._node.close()
         self._node = self._database = None
+        limits.forget_handles()
 
     def stop(self) -> None:
         """Leave the cluster while the paused server holds the requests, and then close the server.

@@ -21,6 +21,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from glob import escape, glob
+from pathlib import Path
 from typing import Any, ClassVar
 from weakref import WeakSet
 
@@ -49,7 +50,7 @@ from coterie.node.configuration.config import Config
 from coterie.node.errors import ConfigError, NodeError, StartError, TransientConfigError
 from coterie.node.initial_data import may_block
 from coterie.node.logs.events import log_event
-from coterie.node.process_family import as_service_user, when_worker_is_set_up
+from coterie.node.process_family import Role, as_service_user, current_fork, when_worker_is_set_up
 from coterie.node.storage.file_owners import ROOT, describe_user
 from coterie.node.unix import register_at_fork
 
@@ -60,6 +61,9 @@ IMPORT_WAIT_SECONDS = 15.0
 
 IMPORT_WAIT_TICKS = 3
 """How long an import waits for an agent that is unresponsive."""
+
+LINGER_SECONDS = 20.0
+"""How long the data waits without a worker, which bridges a reload or a quick restart."""
 
 SERVICE_WAIT_SECONDS = 60.0
 """How long after the exit of a service the workers wait for its restart."""
@@ -96,6 +100,7 @@ class AgentClient:
         self._watching_pid = 0
         # A process that never uses an adapter must not fail. The first call reports the error.
         with suppress(StartError, OSError), as_service_user():
+            files.discard_abandoned_snapshot(self._application, LINGER_SECONDS)
             self._register()
             # Tell a running agent how to start its successor, in case no worker makes a call.
             if (channel := connect_to_agent(self._application)) is not None:
@@ -186,10 +191,13 @@ class AgentClient:
         The agent dies with its container, which ends as soon as its main process has exited.
         """
         self._is_exiting = True
-        if self.launch.data_dir is None or self.is_service:
-            return
         ticks = self.connections.ticks if self._has_connected else IMPORT_WAIT_TICKS
         with suppress(NodeError, OSError, SilenceError):
+            for snapshot in filter(Path.exists, files.paths_of(self._application, files.SNAPSHOT)):
+                os.utime(snapshot)
+            self._registration.release()
+            if self.launch.data_dir is None or self.is_service:
+                return
             if (channel := connect_to_agent(self._application, self.launch.data_dir)) is not None:
                 exchange(channel, encode((FLUSH, [])), ticks)
 
@@ -374,6 +382,17 @@ class AgentClient:
                 remedy=f"run the command with `sudo -u '#{user}'`",
             )
 
+    def after_fork(self) -> None:
+        """Leave the connections to the parent, and restart what the fork has ended."""
+        self.connections.reset()
+        if self.config.health is not None and current_fork().child_role is Role.SERVER_WORKER:
+            when_worker_is_set_up(self.watch)
+        # A connection makes root's agent watch this process, which may drop its privileges next.
+        if self._user == ROOT and self._has_connected:
+            with suppress(NodeError, OSError):
+                if sock := files.connect(files.paths_of(self._application, files.SOCKET), 0):
+                    sock.close()
+
     # The probes.
 
     def watch(self) -> None:
@@ -432,9 +451,7 @@ _clients: WeakSet[AgentClient] = WeakSet()
 def _after_fork() -> None:
     # A daemon closes its descriptors after the fork, so a later close could hit another file.
     for client in _clients:
-        client.connections.reset()
-        if client.config.health is not None:
-            when_worker_is_set_up(client.watch)
+        client.after_fork()
 
 
 @atexit.register

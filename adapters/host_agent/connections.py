@@ -55,6 +55,13 @@ class SilenceError(Exception):
     """The agent has not responded in time."""
 
 
+class Turn:
+    """The right of one blocking call to use a connection."""
+
+    is_over = False
+    wake: Callable[[], None]
+
+
 class Connections:
     """The connections of this process, and the calls that wait for a connection."""
 
@@ -68,8 +75,8 @@ class Connections:
         """Close the idle connections, and forget the calls of the parent process."""
         self._pid = os.getpid()
         self._idle: list[Channel] = []
-        self._calls: set[object] = set()
-        self._waiters: deque[Callable[[], None]] = deque()
+        self._calls: set[Turn] = set()
+        self._waiters: deque[Turn] = deque()
         self._of_thread = threading.local()
 
     def drop_idle(self) -> None:
@@ -89,11 +96,11 @@ class Connections:
             NodeError: The agent exited during the call, and `may_retry` is false.
         """
         self._notice_fork()
-        calls, this_call = self._calls, object()
+        calls, turn = self._calls, Turn()
         try:
-            if len(calls) >= MAX_CONNECTIONS:
-                self._wait_for_turn()
-            calls.add(this_call)
+            if self._waiters or len(calls) >= MAX_CONNECTIONS:
+                self._wait_for(turn)
+            calls.add(turn)
             for _ in range(MAX_ATTEMPTS):
                 idle = self._idle
                 channel = _take(idle) or connect()
@@ -105,10 +112,10 @@ class Connections:
                     return self._finish(channel, idle, response)
             raise self._exited_error()
         finally:
-            calls.discard(this_call)
+            turn.is_over = True
+            calls.discard(turn)
             if self._waiters:
-                with suppress(IndexError):
-                    self._waiters.popleft()()
+                self._grant_turns()
 
     async def call_async(
         self, request: bytes, connect: Callable[[], Awaitable[Channel]], *, may_retry: bool
@@ -169,20 +176,26 @@ class Connections:
 
     # Waiting for a turn.
 
-    def _wait_for_turn(self) -> None:
+    def _wait_for(self, turn: Turn) -> None:
+        """Queue behind the waiting calls. Busy greenlets would otherwise starve all others."""
         timeouts = self._timeouts
-        while len(self._calls) >= MAX_CONNECTIONS:
-            # gevent may have replaced `threading.Lock` since this module was imported.
-            wakeup = threading.Lock()
-            wakeup.acquire()
-            self._waiters.append(wakeup.release)
-            try:
-                if len(self._calls) >= MAX_CONNECTIONS:
-                    wakeup.acquire(timeout=TICK_SECONDS)
-            finally:
-                with suppress(ValueError, IndexError):
-                    self._waiters.remove(wakeup.release)
+        # gevent may have replaced `threading.Lock` since this module was imported.
+        wakeup = threading.Lock()
+        wakeup.acquire()
+        turn.wake = wakeup.release
+        self._waiters.append(turn)
+        while turn not in self._calls:
+            self._grant_turns()
+            wakeup.acquire(timeout=TICK_SECONDS)
             self._fail_with_earlier_calls(timeouts)
+
+    def _grant_turns(self) -> None:
+        with suppress(IndexError):
+            while len(self._calls) < MAX_CONNECTIONS:
+                self._calls.add(turn := self._waiters.popleft())
+                if turn.is_over:
+                    self._calls.discard(turn)
+                turn.wake()
 
     def _turns_of_loop(self) -> AbstractAsyncContextManager[None]:
         """Return the running loop's semaphore. A blocking call must never wait for a task."""

@@ -32,6 +32,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from glob import glob
+from itertools import chain
 from pathlib import Path
 
 from coterie.adapters.host_agent.settings import digest
@@ -106,6 +107,15 @@ def touch(paths: list[Path]) -> None:
             os.utime(file.fileno())
 
 
+def discard_abandoned_snapshot(application: str, seconds: float) -> None:
+    """Delete a snapshot for which no worker has been waiting in the last `seconds`."""
+    paths = paths_of(application, SNAPSHOT)
+    if any(map(os.path.exists, paths)) and seconds_since_touch(paths) > seconds:
+        locks = (each.parent.glob(f"{each.name}*") for each in paths_of(application, WORKERS))
+        if not any(map(is_locked, chain.from_iterable(locks))):
+            remove(paths)
+
+
 def seconds_since_touch(paths: list[Path]) -> float:
     """Return the age of the newest file at `paths`, or infinity if there is none."""
     ages = [float("inf")]
@@ -129,24 +139,26 @@ def open_unless_link(path: str, flags: int) -> int:
 
 
 def is_locked(path: Path | str) -> bool:
-    """Return whether a process has an exclusive lock on the file `path`."""
+    """Return whether a process holds the lock file `path`."""
+    # Workers share their locks. Otherwise, a shared probe cannot be mistaken for the holder.
+    probe = fcntl.LOCK_EX if WORKERS in os.path.basename(path) else fcntl.LOCK_SH
     with suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
         try:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            fcntl.flock(file, probe | fcntl.LOCK_NB)
         except BlockingIOError:
             return True
     return False
 
 
 def has_database(data_dir: str) -> bool:
-    """Return whether `data_dir` holds data, or may hold data that this user cannot see."""
-    try:
-        names = os.listdir(data_dir)
-    except (FileNotFoundError, NotADirectoryError):
-        return False
-    except OSError:
-        return True
-    return any(name.isdecimal() or name == "state.db" for name in names)
+    """Return whether `data_dir` holds data."""
+    with suppress(OSError):
+        try:
+            return any(name.isdecimal() or name == "state.db" for name in os.listdir(data_dir))
+        except PermissionError:
+            # Each subdirectory adds a link.
+            return os.stat(data_dir).st_nlink > 2
+    return False
 
 
 def can_write_to(data_dir: str) -> bool:
@@ -156,12 +168,12 @@ def can_write_to(data_dir: str) -> bool:
 
 
 def other_user_with_agent(application: str) -> int | None:
-    """Return another user who runs an agent of `application`, if this process can see any."""
-    name = f"{directory_name(application)}/agent-{network_namespace()}.{AGENT_LOCK}"
+    """Return another user who runs an agent or a worker of `application`, if root can see any."""
+    name = f"{directory_name(application)}/agent-{network_namespace()}.*"
     for parent in (*(f"{base}/coterie-*" for base in SHARED_DIRS), "/run/user/*/coterie"):
-        for path in filter(is_locked, glob(f"{parent}/{name}")):
+        for path in glob(f"{parent}/{name}"):
             with suppress(OSError):
-                if (user := os.stat(path).st_uid) != os.geteuid():
+                if (user := os.lstat(path).st_uid) != os.geteuid() and is_locked(path):
                     return user
     return None
 
@@ -179,6 +191,16 @@ def socket_address(path: Path) -> Iterator[str]:
         os.close(directory)
 
 
+def peer_of(sock: socket.socket) -> tuple[int, int]:
+    """Return the process ID of the peer, which is 0 if it is unknown, and the peer's user."""
+    if sys.platform != "linux":
+        # All sockets are in private directories.
+        return 0, os.geteuid()
+    credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER_CREDENTIALS.size)
+    pid, user, _group = PEER_CREDENTIALS.unpack(credentials)
+    return pid, user
+
+
 def connect(paths: list[Path], timeout: float) -> socket.socket | None:
     """Connect to the first of `paths` at which a process of this user listens."""
     for path in paths:
@@ -186,10 +208,7 @@ def connect(paths: list[Path], timeout: float) -> socket.socket | None:
         sock.settimeout(timeout)
         with suppress(OSError), socket_address(path) as address:
             sock.connect(address)
-            if sys.platform != "linux":
-                return sock
-            peer = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER_CREDENTIALS.size)
-            if PEER_CREDENTIALS.unpack(peer)[1] == os.geteuid():
+            if peer_of(sock)[1] == os.geteuid():
                 return sock
         sock.close()
     return None

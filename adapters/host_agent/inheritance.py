@@ -11,6 +11,9 @@ from coterie.node.unix import resource
 
 UNLIMITED = 2**63 - 1
 
+FATAL_LIMITS = "AS", "CPU", "DATA", "FSIZE"
+"""The resource limits that can end an agent. They come first in the result of `own_limits`."""
+
 IOPRIO_GET_SYSCALLS = {"x86_64": 252, "aarch64": 31}
 """The number of Linux's `ioprio_get`, for which neither Python nor the C library has a function."""
 
@@ -22,7 +25,7 @@ DEFAULT_IO_PRIORITY = 2 << IOPRIO_CLASS_SHIFT | 4
 
 def own_limits() -> list[int]:
     """Return the priorities and resource limits of this process. A higher number allows more."""
-    kinds = "AS", "CPU", "DATA", "FSIZE", "NPROC"
+    kinds = *FATAL_LIMITS, "NPROC"
     limits = [resource.getrlimit(getattr(resource, f"RLIMIT_{kind}"))[0] for kind in kinds]
     # The agent raises its soft limit on open files.
     limits.append(resource.getrlimit(resource.RLIMIT_NOFILE)[1])

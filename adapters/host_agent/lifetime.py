@@ -15,20 +15,23 @@ signal will reach it. An agent whose starter *may be stopping* therefore exits w
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
-from operator import lt
+from itertools import starmap
+from operator import gt, lt
 
-from coterie.adapters.host_agent.client import STOP_SECONDS
-from coterie.adapters.host_agent.inheritance import is_in_systemd_service, own_limits, user_of
+from coterie.adapters.host_agent.client import LINGER_SECONDS, STOP_SECONDS
+from coterie.adapters.host_agent.inheritance import (
+    FATAL_LIMITS,
+    is_in_systemd_service,
+    own_limits,
+    user_of,
+)
 from coterie.adapters.host_agent.launch import Fingerprint, Launch
 from coterie.adapters.host_agent.protocol import monotonic
+from coterie.adapters.host_agent.server import Server
 from coterie.node.storage.file_owners import ROOT
 
-LINGER_SECONDS = 20.0
-"""How long the agent runs without a worker, which bridges a reload or a quick restart."""
-
 SHORT_LINGER_SECONDS = 3.0
-"""The same time for an agent that may be keeping a site of another user from starting."""
+"""How long an agent runs without a worker if it may keep another user's site from starting."""
 
 GRACE_SECONDS = 3.0
 """How long the agent serves after SIGTERM, if it cannot tell which workers are stopping too."""
@@ -44,6 +47,7 @@ class Lifetime:
         self._launch = launch
         self._inheritance = Fingerprint.parse(launch.fingerprint).inheritance
         self._limits = own_limits()
+        self._is_in_systemd_service = is_in_systemd_service()
         self._needed_at = self._started_at = monotonic()
         self._ending_since: float | None = None
         self.is_terminated = False
@@ -64,45 +68,42 @@ class Lifetime:
         theirs = Fingerprint.parse(fingerprint).inheritance
         return theirs == self._inheritance or not theirs or not self._inheritance
 
-    def is_over(
-        self, workers: set[str], launches: Iterable[Launch], pids: set[int], *, is_blocking: bool
-    ) -> bool:
+    def is_over(self, workers: set[str], server: Server, *, is_blocking: bool) -> bool:
         """Return whether the agent must exit now.
 
         Args:
             workers: The fingerprints of the running workers.
-            launches: The records that those workers have sent.
-            pids: The workers that have connected. This method removes those that have exited.
+            server: Knows the workers that have connected.
             is_blocking: Whether the agent may be in the way, and loses nothing by an early exit.
         """
-        now = monotonic()
-        if _has_dropped_privileges(pids):
+        now, launches = monotonic(), server.launches.copy()
+        callers = (launches[each] for each in server.fingerprints() & launches.keys())
+        if _have_dropped_privileges(server.acceptor.pids) or any(map(self._endangers, callers)):
             return True
         may_be_stopping = self._launch.may_be_stopping and now < self._started_at + STOP_SECONDS
         if may_be_stopping and user_of(self._launch.pid) is None:
             self._ending_since = self._ending_since or now
         if any(map(self.is_like_starter, workers)):
             self._needed_at = now
-            return self._ending_since is not None and now > self._ending_since + self._grace(
-                workers
-            )
-        is_tighter = any(any(map(lt, self._limits, each.limits)) for each in launches)
+            grace = SERVICE_GRACE_SECONDS if self._is_in_systemd_service else GRACE_SECONDS
+            return self._ending_since is not None and now > self._ending_since + grace
+        is_tighter = any(any(map(lt, self._limits, each.limits)) for each in launches.values())
         linger = SHORT_LINGER_SECONDS if is_blocking else LINGER_SECONDS
         return self.is_ending or is_tighter or now > self._needed_at + linger
 
-    def _grace(self, workers: set[str]) -> float:
-        # A worker of 0.6.0 would start a successor that does not look for this agent's snapshot.
-        has_old_worker = not all(Fingerprint.parse(each).inheritance for each in workers)
-        would_lose_data = has_old_worker and self._launch.data_dir is None
-        return (
-            SERVICE_GRACE_SECONDS if would_lose_data or is_in_systemd_service() else GRACE_SECONDS
-        )
+    def _endangers(self, worker: Launch) -> bool:
+        """Return whether this agent has limits that may end it, and the worker's agent would not.
+
+        The agent then makes way even while its starter runs.
+        """
+        pairs = [*zip(self._limits, worker.limits[: len(FATAL_LIMITS)], strict=False)]
+        return any(starmap(lt, pairs)) and not any(starmap(gt, pairs))
 
 
-def _has_dropped_privileges(pids: set[int]) -> bool:
-    """Return whether a worker of this agent of root has become another user, as Celery can."""
+def _have_dropped_privileges(pids: set[int]) -> bool:
+    """Return whether the workers of root's agent have become other users, as Celery's can."""
     if os.geteuid() != ROOT:
         pids.clear()
     users = {pid: user_of(pid) for pid in pids.copy()}
     pids.difference_update(pid for pid, user in users.items() if user is None)
-    return bool({*users.values()} - {ROOT, None})
+    return any(users.values()) and ROOT not in users.values()

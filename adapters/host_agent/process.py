@@ -95,8 +95,13 @@ def _take_over(agent: Agent, application: str, data_dir: str | None) -> bool:
     has_warned = False
     while not agent.lifetime.is_terminated:
         files.touch(agent.paths_of(files.SERVICE))
-        if agent.listen(may_be_second=False):
-            return True
+        # An agent that is being replaced holds this lock until its successor has the data.
+        start_lock = files.MirroredLock(application, files.START_LOCK)
+        try:
+            if start_lock.acquire() and agent.listen(may_be_second=False):
+                return True
+        finally:
+            start_lock.release()
         channel = connect_to_agent(application) or connect_to_agent(application, data_dir)
         with suppress(SilenceError):
             is_retiring = channel is None or ask(channel, RETIRE)

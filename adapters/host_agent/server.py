@@ -97,8 +97,6 @@ class Server:
         """The last time at which the process was found busy, and its CPU time then."""
         self.launches: dict[str, Launch] = {}
         """The launch record for each fingerprint of a worker, in order of first contact."""
-        self.pids: set[int] = set()
-        """The workers that have connected. The agent removes those that have exited."""
         self.has_served = False
         """Whether a worker has made a call."""
         self.has_news = Event()
@@ -183,7 +181,6 @@ class Server:
             # A worker that has no call to make yet wraps its record in a list, and disconnects.
             launch = Launch.parse(message[0] if len(message) == 1 else message)
             self.launches[launch.fingerprint] = launch
-            self.pids.add(launch.pid)
             if len(message) > 1:
                 connection.fingerprint = launch.fingerprint
                 self._respond(connection, arrived_at, launch)

@@ -57,10 +57,10 @@ def leave_snapshot(application: str, snapshot: BinaryIO, *, may_use_disk: bool) 
         raise error
 
 
-def merge_left_snapshot(node: BlockingNode, paths: list[Path]) -> None:
-    """Merge the snapshot that `leave_snapshot` has left at `paths`, if any, and delete it."""
+def merge_left_snapshot(node: BlockingNode, paths: list[Path]) -> list[Path]:
+    """Merge the snapshot that `leave_snapshot` has left at `paths`, and return what to delete."""
     if (path := next(filter(os.path.exists, paths), None)) is None:
-        return
+        return []
     try:
         with open(path, "rb") as snapshot:
             internal_api.load_snapshot(node, snapshot)
@@ -71,7 +71,7 @@ def merge_left_snapshot(node: BlockingNode, paths: list[Path]) -> None:
             raise
         event = log_event("host_agent.data_lost", "reason")
         log.error("cannot take over the data of the previous agent: %s", error, extra=event)
-    files.remove(paths)
+    return paths
 
 
 class DataDirectory:

@@ -108,6 +108,12 @@ def hit_exact(key: str, rate: int, seconds: int, hits: int) -> tuple[int, float]
     return used, limiter.reset_at()
 
 
+def forget_handles() -> None:
+    """Drop the cached handles, which would keep the data of a stopped node in memory."""
+    _limiter.cache_clear()
+    _resets.cache_clear()
+
+
 def _clamp_rate(rate: int) -> int:
     return min(max(1, rate), MAX_RATE)
 

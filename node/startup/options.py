@@ -17,6 +17,8 @@ class StartOptions:
         """Whether the node belongs to an agent, which logs membership events itself."""
         self.is_recovering = False
         """Whether this is a temporary member that recovers an unused data subdirectory."""
+        self.is_host_agent = False
+        """Whether the node stores the data of an application's workers."""
         self.owns_keys = True
         """Whether `Node.owner` may choose this member. False in a process that only stores data."""
         self.waits_for_data = True

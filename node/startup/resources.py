@@ -76,7 +76,9 @@ class Resources:
             remedy="widen the range in the setting ports",
         )
 
-    async def enter_group(self, system: System, config: Config, address: gossip.Address) -> Config:
+    async def enter_group(
+        self, system: System, config: Config, address: gossip.Address, *, is_host_agent: bool
+    ) -> Config:
         """Take a slot in the local group, and return the settings that the group has completed.
 
         Without a group, return `config`.
@@ -84,7 +86,7 @@ class Resources:
         self.group = system.group(self._options.config)
         if self.group is None:
             return config
-        config = await self.group.enter(address)
+        config = await self.group.enter(address, is_host_agent=is_host_agent)
         if not is_loopback(config.bind_address.host):
             ports = self._options.port_range
             if ports is None:

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from coterie.adapters.host_agent import files
-from coterie.adapters.host_agent.lifetime import LINGER_SECONDS
+from coterie.adapters.host_agent.client import LINGER_SECONDS
 from tests.adapters.host_agent.hosts import CONTENTS, WorkerError, has_exited
 from tests.marks import few
 from tests.node.workers import clean_up
