@@ -103,7 +103,7 @@ class Agent:
         self._displaced_at: float | None = None
         """When another agent was found in the place of this agent's deleted files."""
         self._must_renew_files = self._is_retired = self._should_exit_if_alone = False
-        self._is_disk_full = False
+        self._is_disk_full = self._has_run = False
         self._retry_at: dict[str, float] = {}
         """When to try again with each fingerprint whose agent has failed to start."""
         self._warnings = WarningQueue()
@@ -212,7 +212,9 @@ class Agent:
         files.remove(merged)
         database = internal_api.database_path(node)
         self._database = None if database is None else (database, files.identity_of(database))
-        self._node, self._must_renew_files = node, True
+        self._node, self._has_run, self._must_renew_files = node, True, True
+        # A predecessor's data counts like a call.
+        self._server.has_served |= snapshot is not None or bool(merged)
         self._server.resume()
 
     def try_to_start_node(self, wait_seconds: float = 0) -> None:
@@ -507,7 +509,7 @@ class Agent:
         if directory is None or not directory.was_empty or self._server.has_served:
             return False
         if node is None or self._is_service or not self.is_running:
-            return node is None and not self._is_service
+            return not self._has_run and not self._is_service
         # The other hosts may be stopping too.
         if self.lifetime.is_terminated:
             return not internal_api.has_data(node)

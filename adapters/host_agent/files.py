@@ -142,7 +142,8 @@ def is_locked(path: Path | str) -> bool:
     """Return whether a process holds the lock file `path`."""
     # Workers share their locks. Otherwise, a shared probe cannot be mistaken for the holder.
     probe = fcntl.LOCK_EX if WORKERS in os.path.basename(path) else fcntl.LOCK_SH
-    with suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+    flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW
+    with suppress(OSError), open(os.open(path, flags), "rb") as file:
         try:
             fcntl.flock(file, probe | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -163,7 +164,9 @@ def has_database(data_dir: str) -> bool:
 
 def can_write_to(data_dir: str) -> bool:
     """Return whether this user may create `data_dir`, or files in it."""
-    nearest = next(path for path in (data_dir, *Path(data_dir).parents) if os.path.exists(path))
+    nearest = next(
+        path for path in (Path(data_dir), *Path(data_dir).parents) if os.path.exists(path)
+    )
     return os.path.isdir(nearest) and os.access(nearest, os.W_OK | os.X_OK, effective_ids=True)
 
 

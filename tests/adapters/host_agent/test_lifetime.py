@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from contextlib import suppress
+from pathlib import Path
 from urllib.request import urlopen
 
 import psutil
@@ -70,6 +71,53 @@ def test_service_takes_over_and_workers_wait_for_its_restart(host, settings):
 
 
 @pytest.mark.long
+def test_service_that_cannot_start_loses_no_data(host):
+    worker = host.start_worker()
+    keys = worker("fill()")
+    host.configure(http="unix:missing/socket")
+    assert host.spawn(sys.executable, "-m", "coterie", "host-agent", SHOP).wait(60) == 1
+    assert worker(f"contents({keys})") == CONTENTS
+
+
+@pytest.mark.long
+def test_data_waits_only_as_long_as_a_worker_does(host):
+    worker = host.start_worker()
+    key, agent = worker("log_in()"), host.agent
+    agent.terminate()
+    until(lambda: has_exited(agent), LINGER_SECONDS)
+    worker.stop()
+    snapshots = [*filter(Path.exists, files.paths_of(host.application, files.SNAPSHOT))]
+    assert snapshots
+    for path in snapshots:
+        os.utime(path, (0, path.stat().st_mtime - LINGER_SECONDS))
+    assert host.start_worker()(f"user({key!r})") is None
+
+
+@linux_only
+@pytest.mark.long
+def test_agent_with_a_memory_limit_makes_way_while_its_job_runs(host):
+    keys = host.start_worker("prlimit", "--as=4000000000")("fill()")
+    assert host.start_worker()(f"contents({keys})") == CONTENTS
+    until(lambda: len(host.agents()) == 1)
+    assert host.agent.rlimit(psutil.RLIMIT_AS) == psutil.Process().rlimit(psutil.RLIMIT_AS)
+
+
+@pytest.mark.long
+def test_busy_greenlets_do_not_starve_another(host):
+    assert host.start_worker()("""
+        from gevent import monkey, spawn, joinall, sleep
+        monkey.patch_socket(), monkey.patch_thread(), monkey.patch_time()
+        shared = cache()
+        shared.set('n', 0)
+        busy = [spawn(lambda: [shared.incr('n') for _ in range(100)]) for _ in range(30)]
+        sleep(0)
+        seen = shared.incr('n', 0)
+        joinall(busy, raise_error=True)
+        seen < 500, shared.get('n')
+    """) == [True, 3000]
+
+
+@pytest.mark.long
 def test_service_runs_while_idle_and_only_once(host):
     service = host.start_service()
     command = sys.executable, "-m", "coterie", "host-agent", SHOP
@@ -99,9 +147,8 @@ def test_service_names_a_wrong_module(module):
 def test_command_without_a_call_leaves_nothing(host):
     command = host.start_worker(data_dir="var/shop")
     command("cache()\nNone")
-    agent = host.agent
+    assert host.agents()
     command.stop()
-    until(lambda: has_exited(agent), LINGER_SECONDS - 5)
     assert not (host.directory / "var").exists()
 
 
@@ -111,7 +158,7 @@ def test_agent_of_root_exits_when_its_worker_drops_its_privileges(host):
     worker = host.start_worker()
     worker("cache().set('n', 1)")
     agent = host.agent
-    worker("os.setuid(65534)")
+    worker("os.fork() and os._exit(0), os.setuid(65534)")
     until(lambda: has_exited(agent), LINGER_SECONDS - 5)
 
 

@@ -135,7 +135,7 @@ def test_node_extends_an_increment_that_a_touch_has_missed(nodes):
 
 def test_storage_only_member_owns_no_keys_and_leaves_like_any_member(nodes):
     agent = member("agent", join=[str(nodes[0].address)])
-    internal_api.own_no_keys(agent)
+    internal_api.mark_host_agent(agent)
     with agent:
         until(lambda: all(len(node.members()) == 4 for node in (agent, *nodes)))
         assert agent.mine(KEYS) == []
