@@ -11,9 +11,9 @@ from contextlib import suppress
 from secrets import token_bytes
 from typing import Any
 
+from coterie.adapters.host_agent.protocol import monotonic
 from coterie.crdt import CrdtError
 from coterie.crdt.core.values import pack, unpack
-from coterie.node.concurrency.real_clock import monotonic
 
 MAX_UNCHUNKED_BYTES = 65 * 1024
 """Maximum size of a message that is sent as a single broadcast."""

@@ -2,11 +2,12 @@
 
     server = socketio.AsyncServer(client_manager=AsyncCoterieManager())
 
-Messages are broadcasts on the node that the adapters share, so each process receives the messages
-of another process in order and at most once. They are encoded as JSON, and never unpickled.
+Messages are broadcasts of the host's agent or an embedded node, so each process receives the
+messages of another process in order and at most once. They are encoded as JSON, and never
+unpickled.
 
 python-socketio calls `_publish` to send a message. Its `initialize` starts a background task that
-reads the incoming messages from `_listen`. Both methods use a `_Transport`, whose inbox the node's
+reads the incoming messages from `_listen`. Both methods use a `_Transport`, whose inbox another
 thread fills. Each broadcast is `[sender, "message", data]`. A large message is split into "part"
 broadcasts, which the receiver reassembles.
 """
@@ -16,9 +17,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import time
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from queue import Full, Queue
 from typing import Any
@@ -28,22 +29,17 @@ from socketio.packet import Packet
 from socketio.pubsub_manager import PubSubManager
 
 from coterie.adapters.long_messages import Reassembler, split_message
-from coterie.adapters.shared_node import shared_node
+from coterie.adapters.shared_node import given_agent
+from coterie.adapters.topics import Topic, log_failure
 from coterie.crdt import CrdtError
-from coterie.crdt.core.locks import RLock
 from coterie.crdt.core.values import pack, unpack
-from coterie.gossip import UserEvent, UserEventsLost
 from coterie.node.initial_data import may_block
-from coterie.node.threaded.base import listen, try_broadcast
 
 log = logging.getLogger("coterie")
 
 MAX_MESSAGE_BYTES = 16 * 1024 * 1024
 
 MAX_UNREAD_MESSAGES = 65_536
-
-BROADCAST_RETRY_SECONDS = 0.005
-"""Interval between attempts to broadcast while the node has no capacity."""
 
 Message = dict[str, Any]
 
@@ -54,29 +50,16 @@ class _Transport:
     def __init__(self, channel: str, sender: str) -> None:
         self.inbox: Queue[bytes] = Queue(MAX_UNREAD_MESSAGES)
         self.on_arrival: Callable[[], object] = lambda: None
-        """Called in the node's thread after a message was added to `inbox`."""
-        self.listener: object = None
-        """The subscription, which lasts as long as it is referenced. None before `subscribe`."""
-        self._topic = f"socketio {channel}"
+        """Called in a background thread after a message was added to `inbox`."""
+        self.topic = Topic(f"socketio {channel}", self._on_payload, self._on_loss)
         self._sender = sender
-        self._lock = RLock()
         self._reassembler = Reassembler()
         self._is_overflowing = False
-        # A single thread preserves the order. Python waits for it before the node leaves at exit.
-        self._executor = ThreadPoolExecutor(1, "coterie-socketio")
         self._last_deferred: Future[None] | None = None
-
-    def subscribe(self) -> bool:
-        """Wait for the node, and start to fill `inbox`. Return False if already subscribed."""
-        with self._lock:
-            if self.listener is not None:
-                return False
-            self.listener = listen(shared_node(), self._topic, self._on_broadcast)
-            return True
 
     def defer(self, function: Callable[..., None], *args: Any) -> Future[None]:
         """Call `function` in a background thread, after all earlier deferred calls."""
-        self._last_deferred = future = self._executor.submit(function, *args)
+        self._last_deferred = future = self.topic.defer(function, *args)
         return future
 
     def wait_for_deferred(self) -> None:
@@ -85,17 +68,15 @@ class _Transport:
             wait([self._last_deferred])
 
     def send(self, data: bytes) -> None:
-        """Broadcast `data`, and block while the node is starting or has no capacity."""
-        node: Any = shared_node()
+        """Broadcast `data`, and block while the agent or the node starts or has no capacity."""
         for chunk in split_message(["message", data]):
-            while not try_broadcast(node, self._topic, [self._sender, *chunk]):
-                time.sleep(BROADCAST_RETRY_SECONDS)
+            self.topic.send([self._sender, *chunk])
 
-    def _on_broadcast(self, event: UserEvent | UserEventsLost) -> None:
-        if isinstance(event, UserEventsLost):
-            log.warning("Socket.IO messages may have been lost: missed %s broadcasts", event.missed)
-            return
-        match event.payload:
+    def _on_loss(self, reason: str) -> None:
+        log.warning("Socket.IO messages may have been lost: %s", reason)
+
+    def _on_payload(self, payload: Any) -> None:
+        match payload:
             case [str(sender), "part", bytes(message_id), int(index), int(total), bytes(data)]:
                 if sender != self._sender:
                     self._enqueue(self._reassembler.add(message_id, index, total, data))
@@ -176,7 +157,7 @@ class _CoterieMixin:
 
 
 class CoterieManager(_CoterieMixin, PubSubManager):
-    """The client manager for `socketio.Server` and Flask-SocketIO, with `async_mode="threading"`.
+    """The client manager for `socketio.Server` and Flask-SocketIO.
 
     Args:
         channel: Only managers with the same channel exchange messages.
@@ -200,16 +181,18 @@ class CoterieManager(_CoterieMixin, PubSubManager):
         """Start to receive messages in this process, unless that has been done.
 
         Raises:
-            RuntimeError: The server uses gevent or eventlet.
+            RuntimeError: The server uses eventlet, or gevent without a `HostAgent` and patching.
         """
         if self.write_only:
             return
-        if self.server.async_mode != "threading":
+        mode = self.server.async_mode
+        if mode != "threading" and not (mode.startswith("gevent") and _can_use_gevent()):
             raise RuntimeError(
-                f"CoterieManager does not support the async mode {self.server.async_mode!r};"
-                " try: pass async_mode='threading' to the server"
+                f"CoterieManager does not support the async mode {mode!r};"
+                " try: pass async_mode='threading' to the server,"
+                " or use a HostAgent and gevent's monkey patching"
             )
-        if self._transport.subscribe():
+        if self._transport.topic.subscribe():
             super().initialize()
 
     def _publish(self, data: Message) -> None:
@@ -227,7 +210,7 @@ class CoterieManager(_CoterieMixin, PubSubManager):
             transport.wait_for_deferred()
             send()
         else:
-            transport.defer(send).add_done_callback(_log_failure)
+            transport.defer(send).add_done_callback(log_failure)
 
     def _listen(self) -> Iterator[Message]:
         while True:
@@ -257,8 +240,8 @@ class AsyncCoterieManager(_CoterieMixin, AsyncPubSubManager):
             super().initialize()
 
     async def _subscribe(self) -> None:
-        if not self.write_only and self._transport.listener is None:
-            await asyncio.to_thread(self._transport.subscribe)
+        if not self.write_only and not self._transport.topic.is_subscribed:
+            await asyncio.to_thread(self._transport.topic.subscribe)
         self.initialize()
 
     async def _publish(self, data: Message) -> None:
@@ -279,6 +262,8 @@ class AsyncCoterieManager(_CoterieMixin, AsyncPubSubManager):
             arrived.clear()
 
 
-def _log_failure(future: Future[None]) -> None:
-    if error := future.exception():
-        log.error("cannot send a Socket.IO message", exc_info=error)
+def _can_use_gevent() -> bool:
+    """Return whether the manager needs no node, and its threads and queues are cooperative."""
+    monkey = sys.modules.get("gevent.monkey")
+    is_patched = monkey is not None and all(map(monkey.is_module_patched, ("socket", "threading")))
+    return is_patched and given_agent() is not None

@@ -25,6 +25,7 @@ In the agent:
 * `process.py` has the entry points, and `agent.py` starts, replaces and stops the node.
 * `lifetime.py` decides when to exit, and `storage.py` looks after the data directory.
 * `server.py` runs the workers' operations, in the threads of `acceptor.py`.
+* `relay.py` streams the messages of Channels and Socket.IO to the workers.
 
 In both: `protocol.py` defines the messages, `files.py` the sockets and locks, and `inheritance.py`
 reads the state of a process.

@@ -59,6 +59,11 @@ class Connection(Channel):
             self.waiting_since = None
             self.sock.sendall(response)
 
+    def begin_stream(self) -> None:
+        """Leave all further writes to the caller. `notify` could split one of its messages."""
+        self._sending.acquire()
+        self.waiting_since = None
+
     def notify(self, message: bytes) -> None:
         """Send `message` from another thread, unless a worker that does not read would block it."""
         if self._sending.acquire(blocking=False):

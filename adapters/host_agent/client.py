@@ -154,6 +154,10 @@ class AgentClient:
                     config = replace(config, join=[*config.join, *agent["addresses"]])
         return config
 
+    def connect(self) -> Channel:
+        """Return a connection for the caller alone, which does not count as a call."""
+        return self._connect()
+
     # Calls.
 
     def call(self, operation: str, arguments: Sequence[Any], *, may_retry: bool) -> Any:

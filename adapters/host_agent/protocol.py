@@ -19,7 +19,7 @@ from contextlib import suppress
 from enum import IntEnum
 from io import BytesIO
 from threading import get_native_id
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgpack
 
@@ -43,6 +43,19 @@ FLUSH = "flush"
 
 RETIRE = "retire"
 """Asks the agent to exit in favor of a service. The result is False if the agent is a service."""
+
+SUBSCRIBE = "topics.subscribe"
+"""The operation after whose response a connection carries only a `Delivery` for each broadcast."""
+
+
+class Delivery(NamedTuple):
+    """A broadcast for a subscribed worker, or a report of lost broadcasts."""
+
+    time: float
+    """The result of `monotonic` in the agent."""
+    payload: bytes | None
+    """The payload as msgpack, or None in a report."""
+    missed: int
 
 
 class Status(IntEnum):

@@ -22,7 +22,8 @@ from typing import Any, Protocol
 
 from coterie.adapters.host_agent.acceptor import CHECK_INTERVAL_SECONDS, Acceptor, Connection
 from coterie.adapters.host_agent.launch import Launch
-from coterie.adapters.host_agent.protocol import Status, encode, encode_error, monotonic
+from coterie.adapters.host_agent.protocol import SUBSCRIBE, Status, encode, encode_error, monotonic
+from coterie.adapters.host_agent.relay import Relay
 from coterie.adapters.operations import OPERATIONS
 from coterie.node.errors import DiskError, NodeError
 from coterie.node.logs.events import event_of
@@ -101,6 +102,7 @@ class Server:
         """Whether a worker has made a call."""
         self.has_news = Event()
         """Set when the agent's main loop should run without delay."""
+        self._relay = Relay()
         self.acceptor = Acceptor(self._serve, self._check)
 
     def fingerprints(self) -> set[str]:
@@ -133,6 +135,7 @@ class Server:
 
     def resume(self) -> None:
         """Start applying requests."""
+        self._relay.follow_node()
         self._failure, self._is_paused = None, False
 
     def pause(self) -> None:
@@ -145,6 +148,8 @@ class Server:
 
     def close(self) -> None:
         """Remove the sockets of a paused server, and send its workers to the next agent."""
+        # The acceptor still sends signs of life for the held requests meanwhile.
+        self._relay.drain()
         self._is_closed = True
         self.acceptor.close()
         # Each worker gets the last warnings, because any of them may never make another call.
@@ -165,6 +170,7 @@ class Server:
             is_slow = since is not None and now > since + CHECK_INTERVAL_SECONDS
             if is_slow and now < max(since or 0, self._progress[0]) + MAX_CALL_SECONDS:
                 connection.notify(encode((Status.WORKING, None, [])))
+        self._relay.prune(self.acceptor.connections)
         self._owner.check_files()
 
     # Requests.
@@ -197,7 +203,7 @@ class Server:
                 with connection.executing:
                     # `pause` may have passed this connection just before the lock was taken.
                     if not self._is_paused:
-                        connection.respond(_response(self._apply, [request], self._warnings.take))
+                        self._execute(connection, request)
                         return
             elif is_admitted and (failure := self._failure) and arrived_at <= failure[0]:
                 error = encode_error(failure[1])
@@ -216,6 +222,13 @@ class Server:
             return False
         # The operator may have restored the directory of a stopped site while its agent lingered.
         return not isinstance(request, Launch) or self._owner.has_its_database()
+
+    def _execute(self, connection: Connection, request: Launch | list[Any]) -> None:
+        if not isinstance(request, Launch) and request[0] == SUBSCRIBE:
+            self.has_served = True
+            self._relay.subscribe(connection, *request[1])
+        else:
+            connection.respond(_response(self._apply, [request], self._warnings.take))
 
     def _apply(self, request: Launch | list[Any]) -> Any:
         if isinstance(request, Launch):

@@ -7,7 +7,7 @@ the adjacent release, so the names and arguments of the operations are a wire fo
 from collections.abc import Callable
 from typing import Any
 
-from coterie.adapters.operations import caches, limits, session_scan, sessions
+from coterie.adapters.operations import caches, limits, session_scan, sessions, topics
 
 OPERATIONS: dict[str, Callable[..., Any]] = {
     "cache": caches.run_calls,
@@ -23,4 +23,5 @@ OPERATIONS: dict[str, Callable[..., Any]] = {
     "limits.reset": limits.reset,
     "limits.check_exact": limits.check_exact,
     "limits.hit_exact": limits.hit_exact,
+    "topics.publish": topics.publish,
 }

@@ -295,7 +295,7 @@ def test_receiver_retries_another_process_when_first_is_unresponsive(make):
             await layer.send("jobs", {"number": number})
             await eventually(lambda: len(offers) == number)  # noqa: B023
         # Simulate a process that has exited.
-        router(c)._listener._on_event = lambda _: None
+        router(c).topic._on_payload = lambda _: None
         assert await b.receive("jobs") == {"number": 2}
 
     make(test, 3)

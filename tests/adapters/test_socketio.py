@@ -18,6 +18,7 @@ import pytest
 import socketio
 
 from coterie.adapters import socketio as adapter
+from coterie.adapters import topics
 from coterie.adapters.socketio import AsyncCoterieManager, CoterieManager
 from coterie.crdt.core.values import pack
 from tests.node.workers import clean_up
@@ -130,7 +131,7 @@ def test_emitter_may_exit_right_after_the_emit(clients, environment, statement, 
 def subscribed(channel):
     """Return a function that returns the next message on `channel`."""
     manager = CoterieManager(channel)
-    manager._transport.subscribe()
+    manager._transport.topic.subscribe()
     return lambda: manager._decode(manager._transport.inbox.get(timeout=TIMEOUT))
 
 
@@ -170,7 +171,7 @@ def test_full_inbox_drops_messages_with_a_warning(node, monkeypatch, caplog):
 
 def test_starting_node_does_not_block_the_event_loop(node, monkeypatch):
     receive, started = subscribed("loop"), threading.Event()
-    monkeypatch.setattr(adapter, "shared_node", lambda: started.wait(TIMEOUT) and node)
+    monkeypatch.setattr(topics, "shared_node", lambda: started.wait(TIMEOUT) and node)
 
     async def main():
         asyncio.get_running_loop().call_soon(started.set)

@@ -1,0 +1,221 @@
+"""Carries the broadcasts of Channels and Socket.IO, through the host's agent or an embedded node.
+
+The broadcasts are the same on both paths, so all kinds of workers reach each other. Groups, rooms
+and queues stay in the worker. An agent has no state that its successor would need.
+
+An agent of 0.6.0 cannot relay broadcasts. A worker that meets one starts an embedded node. The
+worker keeps that node, because a move to the next agent could reorder or repeat messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any
+from weakref import WeakSet, ref
+
+from coterie.adapters.host_agent.connections import TICK_SECONDS, SilenceError, exchange, unwrap
+from coterie.adapters.host_agent.protocol import SUBSCRIBE, Channel, Delivery, encode
+from coterie.adapters.shared_node import given_agent, shared_node
+from coterie.crdt.core.values import unpack
+from coterie.node.errors import NodeClosed, NodeError
+from coterie.node.unix import register_at_fork
+
+log = logging.getLogger("coterie")
+
+BROADCAST_RETRY_SECONDS = 0.005
+"""Interval between attempts to broadcast while the node has no capacity."""
+
+UNSUPPORTED_SIGN = "the running host agent does not support"
+"""An agent of 0.6.0 rejects an unknown operation with this text."""
+
+INTERRUPTED_SIGN = "exited during a call"
+
+
+class Topic:
+    """Sends and receives the broadcasts of one topic in one process.
+
+    The callbacks run in a background thread, and must neither block nor raise. The subscription
+    lasts as long as the topic is referenced.
+
+    Args:
+        name: The topic of the broadcasts.
+        on_payload: Receives the payload of each broadcast, including those of this process.
+        on_loss: Receives the reason why broadcasts may have been lost.
+    """
+
+    def __init__(
+        self, name: str, on_payload: Callable[[Any], None], on_loss: Callable[[str], None]
+    ) -> None:
+        self._name, self._on_payload, self._on_loss = name, on_payload, on_loss
+        self.is_subscribed = False
+        self._lock = threading.Lock()
+        self._has_old_agent = False
+        self._node: Any = None
+        """The embedded node, once this topic listens to it."""
+        self._listener: object = None
+        self._seen_until: float | None = None
+        """The agent's time of the last message from it."""
+        # A single thread preserves the order. Python waits for it before the node leaves at exit.
+        self._executor = ThreadPoolExecutor(1, "coterie-sender")
+
+    # Sending.
+
+    def send(self, payload: Any) -> None:
+        """Broadcast `payload`. Block while the agent or the node is starting or has no capacity."""
+        while (agent := given_agent()) is not None and not self._has_old_agent:
+            try:
+                if agent.call("topics.publish", (self._name, payload), may_retry=False):
+                    return
+            except NodeError as error:
+                # The agent was killed. A retry could deliver the message twice, and an error would
+                # close the sender's WebSocket. Each subscriber reports the possible loss.
+                if INTERRUPTED_SIGN in error.what:
+                    return
+                self._raise_unless_old_agent(error)
+        self._send_through(shared_node(), payload)
+
+    async def send_async(self, payload: Any) -> None:
+        """Broadcast `payload` like `send`, without blocking the event loop."""
+        if self._node is None:
+            await asyncio.wrap_future(self.defer(self.send, payload))
+            return
+        # Capacity returns over time, and there is no event to wait for.
+        while not self._try_broadcast(self._node, payload):  # noqa: ASYNC110
+            await asyncio.sleep(BROADCAST_RETRY_SECONDS)
+
+    def send_soon(self, payload: Any) -> None:
+        """Broadcast `payload` without waiting, and only log a failure."""
+        # RuntimeError means that the interpreter is exiting.
+        with suppress(NodeClosed, RuntimeError):
+            if self._node is None:
+                self._executor.submit(self.send, payload).add_done_callback(log_failure)
+            elif not self._try_broadcast(self._node, payload):
+                self._executor.submit(self._send_through, self._node, payload)
+
+    def defer(self, function: Callable[..., None], *args: Any) -> Future[None]:
+        """Call `function` in a background thread, after all earlier deferred calls."""
+        try:
+            return self._executor.submit(function, *args)
+        except RuntimeError:
+            # The interpreter is exiting, and starts no more calls.
+            self._executor.shutdown()
+        function(*args)
+        future: Future[None] = Future()
+        future.set_result(None)
+        return future
+
+    def _send_through(self, node: Any, payload: Any) -> None:
+        while not self._try_broadcast(node, payload):
+            time.sleep(BROADCAST_RETRY_SECONDS)
+
+    def _try_broadcast(self, node: Any, payload: Any) -> bool:
+        from coterie.node.threaded.base import try_broadcast
+
+        return try_broadcast(node, self._name, payload)
+
+    def _raise_unless_old_agent(self, error: NodeError) -> None:
+        if UNSUPPORTED_SIGN not in error.what:
+            raise error
+        self._has_old_agent = True
+
+    # Receiving.
+
+    def subscribe(self) -> bool:
+        """Wait for the agent or the node, and start to receive. Return False if already done."""
+        with self._lock:
+            if self.is_subscribed:
+                return False
+            if (stream := self._connect()) is not None:
+                arguments = ref(self), stream
+                threading.Thread(target=_read, args=arguments, name="coterie", daemon=True).start()
+            self.is_subscribed = True
+            return True
+
+    def _connect(self) -> Channel | None:
+        """Return a stream from the agent, or else listen to an embedded node and return None."""
+        while (agent := given_agent()) is not None and not self._has_old_agent:
+            _streams.add(stream := agent.connect())
+            request = encode((SUBSCRIBE, (self._name, self._seen_until)))
+            try:
+                self._seen_until = unwrap(exchange(stream, request, agent.connections.ticks))
+                return stream
+            except (ConnectionError, SilenceError) as error:
+                agent.connections.on_failure(stream, error, may_retry=True)
+            except NodeError as error:
+                self._raise_unless_old_agent(error)
+        from coterie.node.threaded.base import listen
+
+        self._node = shared_node()
+        self._listener = listen(self._node, self._name, self._on_event)
+        return None
+
+    def _on_event(self, event: Any) -> None:
+        if hasattr(event, "missed"):
+            self._on_loss(f"missed {event.missed} broadcasts")
+        else:
+            self._on_payload(event.payload)
+
+    def _reconnect(self) -> Channel | None:
+        """Call `_connect` after the end of a stream. If it fails, wait a while and return None."""
+        try:
+            stream = self._connect()
+        except Exception:
+            # The senders of this process get the same error.
+            log.debug("cannot subscribe to %r", self._name, exc_info=True)
+            time.sleep(TICK_SECONDS)
+            return None
+        self._on_loss("the host agent was replaced")
+        return stream
+
+    def _on_delivery(self, delivery: Delivery) -> None:
+        self._seen_until = delivery.time
+        if delivery.payload is None:
+            self._on_loss(f"missed {delivery.missed} broadcasts")
+        else:
+            self._on_payload(unpack(delivery.payload))
+
+
+def _read(reference: ref[Topic], stream: Channel | None) -> None:
+    """Receive from the agent and its successors, until the topic is unused or has a node."""
+    process = os.getpid()
+    while True:
+        # The wait holds no reference to the topic, and times out after a tick.
+        topic = message = None
+        try:
+            message = stream and stream.receive()
+        except TimeoutError:
+            pass
+        except OSError:
+            stream = None
+        # Unlike a thread, a greenlet survives a fork.
+        if process != os.getpid() or (topic := reference()) is None or topic._listener is not None:
+            return
+        if message:
+            topic._on_delivery(Delivery(*message))
+        elif stream is None:
+            stream = topic._reconnect()
+
+
+def log_failure(future: Future[None]) -> None:
+    """Log the error of a deferred call whose result nobody waits for."""
+    if error := future.exception():
+        log.error("cannot send a message to other processes", exc_info=error)
+
+
+_streams: WeakSet[Channel] = WeakSet()
+
+
+def _after_fork() -> None:
+    # Otherwise the agent would keep a backlog for the parent until the child has exited too.
+    for stream in _streams:
+        stream.sock.close()
+
+
+register_at_fork(after_in_child=_after_fork)
