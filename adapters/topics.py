@@ -36,6 +36,7 @@ UNSUPPORTED_SIGN = "the running host agent does not support"
 """An agent of 0.6.0 rejects an unknown operation with this text."""
 
 INTERRUPTED_SIGN = "exited during a call"
+"""The error of a call that the agent may have applied has this text."""
 
 
 class Topic:

@@ -61,7 +61,8 @@ def test_layer_works_without_a_node(host):
     assert not b(HAS_NODE)
 
 
-@pytest.mark.parametrize("ending", ["os._exit(0)", pytest.param("at exit", marks=long)])
+@long
+@pytest.mark.parametrize("ending", ["os._exit(0)", "at exit"])
 def test_sender_may_exit_right_after_the_send(host, ending):
     receiver, sender = start(host), start(host)
     if ending == "at exit":
@@ -167,13 +168,18 @@ def test_messages_cross_hosts(host, other_host):
     here = start(host, cluster="chat", bind=address, **SECRET)
     there = start(other_host, cluster="chat", join=[address], **SECRET)
     assert_all_hear_each_other(here, there)
+    kill(other_host.agent)
+    until(lambda: has_warned(there), 60)
+    assert_all_hear_each_other(there, here)
 
 
-def test_workers_reach_embedded_nodes_of_the_previous_release(host, old_release):
-    new = start(host)
-    old = start(host, *old_release)
-    assert_all_hear_each_other(new, old)
-    assert not new(HAS_NODE)
+@pytest.mark.parametrize("release", ["previous", pytest.param("current", marks=long)])
+def test_workers_reach_embedded_nodes(host, old_release, release):
+    worker = start(host)
+    other = start(host, *old_release) if release == "previous" else start(host, embedded=True)
+    assert_all_hear_each_other(worker, other)
+    assert other(HAS_NODE)
+    assert not worker(HAS_NODE)
 
 
 @long
