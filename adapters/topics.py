@@ -60,7 +60,7 @@ class Topic:
         self._has_old_agent = False
         self._node: Any = None
         """The embedded node, once this topic listens to it."""
-        self._listener: object = None
+        self._subscription: object = None
         self._seen_until: float | None = None
         """The agent's time of the last message from it."""
         # A single thread preserves the order. Python waits for it before the node leaves at exit.
@@ -154,7 +154,7 @@ class Topic:
         from coterie.node.threaded.base import listen
 
         self._node = shared_node()
-        self._listener = listen(self._node, self._name, self._on_event)
+        self._subscription = listen(self._node, self._name, self._on_event)
         return None
 
     def _on_event(self, event: Any) -> None:
@@ -163,7 +163,7 @@ class Topic:
         else:
             self._on_payload(event.payload)
 
-    def _reconnect(self) -> Channel | None:
+    def _renew_stream(self) -> Channel | None:
         """Call `_connect` after the end of a stream. If it fails, wait a while and return None."""
         try:
             stream = self._connect()
@@ -196,12 +196,12 @@ def _read(reference: ref[Topic], stream: Channel | None) -> None:
         except OSError:
             stream = None
         # Unlike a thread, a greenlet survives a fork.
-        if process != os.getpid() or (topic := reference()) is None or topic._listener is not None:
+        if process != os.getpid() or (topic := reference()) is None or topic._subscription:
             return
         if message:
             topic._on_delivery(Delivery(*message))
         elif stream is None:
-            stream = topic._reconnect()
+            stream = topic._renew_stream()
 
 
 def log_failure(future: Future[None]) -> None:
