@@ -6,8 +6,11 @@ module sends each cache operation to the agent's HTTP API, so the application ru
 
 from __future__ import annotations
 
+import math
 import os
 import threading
+import time
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -15,6 +18,12 @@ import msgpack
 
 from coterie.agent.client import AgentProblemError, Client
 from coterie.node.initial_data import InitialDataMissing, retry_while_starting
+
+DECLARING_METHODS = frozenset({"put", "add", "begin"})
+"""The calls that may add an entry, and therefore carry the declaration of the cache."""
+
+OLD_AGENT_SECONDS = 1.0
+"""How long the calls go without a declaration, after an agent of 0.6.0 has rejected one."""
 
 
 class _Client(Client):
@@ -34,12 +43,17 @@ class HttpCache:
         name: The name of the cache.
         size: The maximum number of entries.
         cull: The inverse of the fraction of its entries that a full cache evicts.
+        declaration: The fields of a `Declaration`.
     """
 
-    def __init__(self, agent: str, name: str, size: int, cull: int) -> None:
+    def __init__(
+        self, agent: str, name: str, size: int, cull: int, declaration: Sequence[int]
+    ) -> None:
         self._agent = agent
         self._name = name
         self._options = size, cull
+        self._declaration = declaration
+        self._old_agent_until = -math.inf
         self._threads = threading.local()
         # Create a client now to report an invalid address early.
         self._client()
@@ -59,7 +73,16 @@ class HttpCache:
         """
         if method == "find":
             return retry_while_starting(lambda: self._find(*arguments))
-        return self._request(method, *arguments)
+        if method not in DECLARING_METHODS or time.monotonic() < self._old_agent_until:
+            return self._request(method, *arguments)
+        try:
+            return self._request([method, *self._declaration], *arguments)
+        except AgentProblemError as error:
+            if error.status != 400:
+                raise
+        result = self._request(method, *arguments)
+        self._old_agent_until = time.monotonic() + OLD_AGENT_SECONDS
+        return result
 
     def _find(self, key: str) -> Any:
         try:
@@ -73,6 +96,6 @@ class HttpCache:
         # Agents before release 0.5 do not know the method.
         return self._request("get", key)
 
-    def _request(self, method: str, *arguments: Any) -> Any:
+    def _request(self, method: str | list[Any], *arguments: Any) -> Any:
         request = msgpack.packb([method, *self._options, *arguments])
         return msgpack.unpackb(self._client().exchange(request, "v1", "caches", self._name))

@@ -11,6 +11,7 @@ from coterie.adapters.operations import caches, limits, session_scan, sessions, 
 
 OPERATIONS: dict[str, Callable[..., Any]] = {
     "cache": caches.run_calls,
+    "cache.write": caches.run_writes,
     "sessions.find": sessions.find,
     "sessions.save": sessions.save,
     "sessions.delete": sessions.delete,

@@ -18,6 +18,8 @@ from typing import Any
 
 from coterie.adapters.operations.sharded_cache import ShardedCache
 from coterie.adapters.shared_node import find_entry, replicated_writes, started_node
+from coterie.node import internal_api
+from coterie.node.cache_tracker import Declaration
 from coterie.node.coordination.replicated_cache import ReplicatedCache
 from coterie.node.initial_data import may_block
 from coterie.node.threaded.base import run_in_node_thread
@@ -36,13 +38,52 @@ def run_calls(
         wait: What to wait for afterward: "nothing", "members", or "commit" for the local disk too.
         calls: The name of a method of the cache, or "find", followed by the arguments.
     """
+    return _run(name, size, cull, 0, is_sharded, wait, calls)
+
+
+def run_writes(
+    declaration: Sequence[int],
+    name: str,
+    size: int,
+    cull: int,
+    is_sharded: bool,
+    wait: str,
+    calls: Sequence[Sequence[Any]],
+) -> list[Any]:
+    """Declare the cache to the node, and then apply `calls` like `run_calls`.
+
+    `declaration` has the fields of a `Declaration`. An agent of 0.6.0 lacks this operation.
+    """
+    declared = Declaration(*declaration)
+    internal_api.declare_cache(started_node(), name, declared, is_sharded=is_sharded)
+    return _run(name, size, cull, declared.max_bytes, is_sharded, wait, calls)
+
+
+def _run(
+    name: str,
+    size: int,
+    cull: int,
+    max_bytes: int,
+    is_sharded: bool,
+    wait: str,
+    calls: Sequence[Sequence[Any]],
+) -> list[Any]:
+    node = started_node()
     if is_sharded:
-        return [getattr(ShardedCache(name), method)(*arguments) for method, *arguments in calls]
-    cache = ReplicatedCache(started_node(), name, size, cull)
-    if wait == "nothing":
-        return [_apply(cache, *call) for call in calls]
-    with replicated_writes(cache.delegated_writes, commit=wait == "commit"):
-        return [_apply_via_arbiter(cache, *call) for call in calls]
+        results = [getattr(ShardedCache(name), method)(*arguments) for method, *arguments in calls]
+    else:
+        cache = ReplicatedCache(node, name, size, cull, max_bytes)
+        if wait == "nothing":
+            results = [_apply(cache, *call) for call in calls]
+        else:
+            with replicated_writes(cache.delegated_writes, commit=wait == "commit"):
+                results = [_apply_via_arbiter(cache, *call) for call in calls]
+    # A "find" that precedes another call is only a check. `look_up` counts each replicated "get".
+    if calls and (calls[-1][0] == "find" or (is_sharded and calls[-1][0] == "get")):
+        keys = [call[1] for call, value in zip(calls, results, strict=True) if value is not None]
+        misses = len(calls) - len(keys)
+        internal_api.record_cache_reads(node, name, keys, len(keys), misses, is_sharded=is_sharded)
+    return results
 
 
 def _apply_via_arbiter(cache: ReplicatedCache, method: str, *arguments: Any) -> Any:
@@ -61,6 +102,8 @@ def _apply_via_arbiter(cache: ReplicatedCache, method: str, *arguments: Any) -> 
 
 
 def _apply(cache: ReplicatedCache, method: str, *arguments: Any) -> Any:
+    if method == "get":
+        return cache.look_up(*arguments)
     if method == "find":
         return find_entry(partial(cache.get, *arguments))
     if method == "add":

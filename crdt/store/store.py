@@ -225,6 +225,15 @@ class Store(TrackingKernel):
         self.replica_of = replica_of or self.replica_of
         self.frozen_error = frozen_error or self.frozen_error
 
+    def track(self, prefixes: tuple[bytes, ...], on_change: Callable[[bytes], None]) -> None:
+        """Add to `tracked_prefixes`, and call `on_change` with each key under them that changes.
+
+        This keeps an index in step with `entries`. Unlike the callback of `set_callbacks`,
+        `on_change` also sees the writes of an open batch, and their rollback.
+        """
+        self.tracked_prefixes += prefixes
+        self._on_tracked_change = on_change
+
     def enable_deadlines(
         self,
         before_access: Callable[[str], None],

@@ -29,7 +29,7 @@ are *hidden* from readers by moving them there.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import filterfalse
 from typing import Self
@@ -130,6 +130,8 @@ class TrackingKernel(Kernel):
         self.check_reader: Callable[[], None] = lambda: None
         self.on_write: Callable[[], None] = lambda: None
         self.on_change: Callable[[bytes], None] = lambda _: None
+        self.tracked_prefixes: tuple[bytes, ...] = ()
+        self._on_tracked_change: Callable[[bytes], None] = lambda _: None
         self._before_merge: Callable[[str], None] = lambda _: None
 
     # Reading.
@@ -246,6 +248,7 @@ class TrackingKernel(Kernel):
             self.hidden.on_changed(changed)
         changed.update(dict.fromkeys(change.new_dots))
         self.hashes.changed.update(changed)
+        self._report_tracked(changed)
         if self.limits is not None:
             self.limits.count_leaves(change.leaves)
         if self.lanes is not None:
@@ -265,6 +268,11 @@ class TrackingKernel(Kernel):
             self._base_context = None
         self.version += 1
 
+    def _report_tracked(self, keys: Iterable[bytes]) -> None:
+        for key in keys:
+            if key.startswith(self.tracked_prefixes):
+                self._on_tracked_change(key)
+
     def _notify(self, change: Change) -> None:
         if change.is_local and change.new_dots:
             self.on_write()
@@ -275,6 +283,7 @@ class TrackingKernel(Kernel):
         super()._on_expiry_change(key)
         self.hashes.changed[key] = None
         self.queues.add_expired(key)
+        self._report_tracked((key,))
         self.on_change(key)
 
     # Local writes.
@@ -359,6 +368,7 @@ class TrackingKernel(Kernel):
             self.context._vector[replica] = self.last_counter = counter
             self.hashes.changed[key] = None
             self.key_index.mark_changed(key)
+            self._report_tracked((key,))
             self.version += 1
             return entry, counter, base, replaced
         span, queues = (replica, counter, counter), self.queues
@@ -380,6 +390,8 @@ class TrackingKernel(Kernel):
                 queues.has_unsent_internal = True
             if (changed_keys := self.key_index.changed_keys) is not None:
                 changed_keys[key] = None
+            if key.startswith(self.tracked_prefixes):
+                self._on_tracked_change(key)
             self.version += 1
             self.on_write()
             self.on_change(key)
@@ -517,6 +529,7 @@ class TrackingKernel(Kernel):
         self.key_index.change(self.entries, leaves, emptied)
         self.expiries.update(leaves, emptied)
         self.hashes.changed[key] = None
+        self._report_tracked((key,))
         if shown:
             # Revealed writes count as a merge. Counters then recompute what they have cached, and
             # the checks that follow a merge see the writes that they skipped while hidden.

@@ -6,7 +6,7 @@ prevent convergence. Nor do they apply to tombstones, so that a full store can a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from coterie.crdt.core.codec import pack_small
@@ -30,6 +30,12 @@ class WriteLimits:
     """Maximum size of a payload in bytes. None means unlimited."""
     full: Callable[[], str] = lambda: ""
     """Returns why the store is full, or "" if it is not. A full store rejects growing writes."""
+    make_room: Callable[[int, Collection[bytes]], bool] = lambda _size, _keys: False
+    """Deletes dispensable data for a write of some size, but not the keys that it writes. Returns
+    whether a full store may accept the write.
+    """
+    excess: Callable[[], int] = lambda: 0
+    """Returns how many bytes of dispensable data should be deleted even without a write."""
     unmeasured_bytes: int | None = None
     """An upper bound of the data that was added since the store's size was measured. Measuring
     costs more than a write, so `full` can skip it while this is small. None disables the count.
@@ -56,12 +62,15 @@ class WriteLimits:
         full_reason = self.full()
         if not full_reason and self.key is None and self.value is None:
             return
+        added: dict[bytes, int] = {}
         for key, payload, _ in writes:
             if _is_tombstone(key, payload):
                 continue
             self.check_sizes(key, payload)
             if full_reason and _adds_data(payload, entries.get(key, ())):
-                raise StoreFull(f"{full_reason}: only deletes and smaller values are accepted")
+                added[key] = len(key) + len(pack_small(packable(payload)))
+        if added and not self.make_room(sum(added.values()), added):
+            raise StoreFull(f"{full_reason}: only deletes and smaller values are accepted")
 
     def check_sizes(self, key: bytes, payload: Payload) -> None:
         """Raise `OverLimit` if `key` or `payload` is too large."""

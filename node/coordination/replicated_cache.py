@@ -20,17 +20,16 @@ from contextlib import suppress
 from fnmatch import translate
 from secrets import token_bytes
 from typing import Any
-from weakref import WeakKeyDictionary, WeakValueDictionary
+from weakref import WeakValueDictionary
 
 import trio
 
 from coterie.crdt import CausalContext, LWWMap, Store
+from coterie.crdt.core.errors import StoreFull
 from coterie.crdt.core.expiry import MAX_TTL_SECONDS, clamp_ttl, ttl_nanoseconds
 from coterie.crdt.core.mutation_lock import REJECT_IF_REENTRANT, mutator
-from coterie.crdt.core.paths import section
 from coterie.crdt.core.values import normalise
 from coterie.crdt.store.cache_entries import TOKEN_BYTES, TOTALS_SUFFIX, CacheEntries
-from coterie.crdt.store.write_order import WriteOrder
 from coterie.gossip.member import ALIVE, Claim
 from coterie.gossip.replication.cache_arbiter import AddRequest, Decision, IncrementRequest
 from coterie.node.concurrency.node_lock import reads
@@ -42,8 +41,11 @@ DEFAULT_MAX_ENTRIES = 10_000
 MAX_EVICTIONS = 50
 """Maximum number of entries that one insertion evicts. This takes a few milliseconds."""
 
-SCAN_THRESHOLD = 0.75
-"""The fraction of its size from which a cache scans for its oldest entries, to evict them."""
+DEFAULT_CULL, MAX_DEFAULT_EVICTIONS = 3, 10
+"""A lower maximum for the default of `cull`. Losing a third of a small cache would cost hits."""
+
+ENTRY_OVERHEAD_BYTES = 24
+"""The most that the encoding adds to the size of an ASCII key and a value."""
 
 ARBITER_TIMEOUT_SECONDS = 3.0
 """How long a call waits for the arbiter, before the caller decides alone."""
@@ -54,9 +56,6 @@ POLL_SECONDS = 0.1
 NO_STAMP = 0
 """The timestamp of an `AddRequest` that is unsent or was refused. It matches no write."""
 
-_write_orders: WeakKeyDictionary[Store, dict[str, WriteOrder]] = WeakKeyDictionary()
-"""The write order of each cache. It outlives the cache objects, which may serve one request."""
-
 _increment_locks: WeakValueDictionary[tuple[str, bytes], trio.Lock] = WeakValueDictionary()
 """Makes a replica compute its next total for a key only after it has stored the previous total."""
 
@@ -64,12 +63,18 @@ _increment_locks: WeakValueDictionary[tuple[str, bytes], trio.Lock] = WeakValueD
 class ReplicatedCache:
     """A named replicated cache, on a running `Node`, `BlockingNode` or `AsyncioNode`.
 
-    When the cache has `size` entries, the next insertion evicts the least recently written `1 /
-    cull` of them, or all of them if `cull` is 0, but at most `MAX_EVICTIONS`.
+    When the cache has `size` entries, the next insertion evicts the least recently used `1 / cull`
+    of them, or all of them if `cull` is 0, but at most `MAX_EVICTIONS`. A write also evicts what is
+    needed to stay within `max_bytes`. A limit of 0 means no limit.
     """
 
     def __init__(
-        self, node: Any, name: str, size: int = DEFAULT_MAX_ENTRIES, cull: int = 3
+        self,
+        node: Any,
+        name: str,
+        size: int = DEFAULT_MAX_ENTRIES,
+        cull: int = DEFAULT_CULL,
+        max_bytes: int = 0,
     ) -> None:
         self._node = node
         self._runtime = runtime_of(node)
@@ -80,6 +85,7 @@ class ReplicatedCache:
         self._name = name
         self._size = size
         self._cull = cull
+        self._max_bytes = max_bytes
         self.map_names = name, name + TOTALS_SUFFIX
         self.delegated_writes = CausalContext()
         """The writes that other members have made on behalf of `add_in_cluster`."""
@@ -90,6 +96,15 @@ class ReplicatedCache:
     def get(self, key: str) -> Any:
         """Return the value of `key`, or None. Other writers may have stored any plain data."""
         return self._entries.get(key)
+
+    @reads
+    def look_up(self, key: str) -> Any:
+        """Return the value of `key` like `get`, and count a hit or a miss."""
+        value = self._entries.get(key)
+        keys = () if value is None else (key,)
+        tracker, is_sharded = self._runtime.cache_tracker, False
+        tracker.record_reads(self._name, is_sharded, keys, len(keys), not keys)
+        return value
 
     @reads
     def ttl(self, key: str) -> float | None:
@@ -125,16 +140,18 @@ class ReplicatedCache:
             self._delete(key)
             return
         stored = self._checked(key, value, ttl)
-        if not self._has(key):
-            self._evict_if_full()
+        self._make_room(key, value)
         self._entries.put(key, stored, clamp_ttl(ttl))
 
     def _checked(self, key: str, value: bytes | int, ttl: float | None) -> Any:
         """Return the stored form of `value`, or raise before an invalid write evicts an entry."""
-        self._entries.leaf_key(key)
+        leaf_key = self._entries.leaf_key(key)
         if ttl is not None:
             ttl_nanoseconds(min(ttl, MAX_TTL_SECONDS))
-        return normalise(_encode(value))
+        stored = normalise(_encode(value))
+        if self._store.limits is not None:
+            self._store.limits.check_sizes(leaf_key, stored)
+        return stored
 
     @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def replace(self, key: str, expected: Any, value: bytes | int) -> bool:
@@ -195,7 +212,7 @@ class ReplicatedCache:
             return False
         if not _has_passed(ttl):
             stored = self._checked(key, value, ttl)
-            self._evict_if_full()
+            self._make_room(key, value)
             stamp = self._entries.next_add_stamp(key)
             self._entries.add(key, stored, clamp_ttl(ttl), stamp)
         return True
@@ -258,7 +275,7 @@ class ReplicatedCache:
     def _prepare_request(self, key: str, value: bytes | int, ttl: float | None) -> AddRequest:
         """Apply this member's limits to an `add`, because the arbiter does not know them."""
         stored = self._checked(key, value, ttl)
-        self._evict_if_full()
+        self._make_room(key, value)
         if self._store.limits is not None:
             self._store.limits.check({}, [(self._entries.leaf_key(key), stored, 0)])
         return AddRequest(self._name, key, stored, ttl, stamp=NO_STAMP)
@@ -285,7 +302,7 @@ class ReplicatedCache:
                 total = entries.next_total(key, by, writer=f"{replica}+")
                 arbiter = self._arbiter_of(key)
                 # A full node must reject the increment before the arbiter applies it.
-                is_full = self._store.limits is not None and self._store.limits.full()
+                is_full = self._lock.change(ReplicatedCache._is_full, self, (key,))
                 if total is not None and arbiter is not None and not is_full:
                     value: int = entries.get(key) or 0
                     arbiter_sum: int | None = None
@@ -296,6 +313,10 @@ class ReplicatedCache:
                     self._lock.change(CacheEntries.put_total, entries, (key, total))
                     return value + by if arbiter_sum is None else arbiter_sum
         return self.increase(key, by)
+
+    def _is_full(self, key: str) -> bool:
+        limits, leaf_key = self._store.limits, self._entries.leaf_key(key)
+        return bool(limits and limits.full() and not limits.make_room(len(leaf_key), (leaf_key,)))
 
     # Requests to the arbiter.
 
@@ -331,21 +352,25 @@ class ReplicatedCache:
 
     # Eviction.
 
-    def _evict_if_full(self) -> None:
-        """Prepare for the insertion of a new key."""
-        count = len(self._values)
-        if count < SCAN_THRESHOLD * self._size:
-            return
-        orders = _write_orders.setdefault(self._store, {})
-        if self._name not in orders:
-            orders[self._name] = WriteOrder(section(b"", self._name, LWWMap))
-        order = orders[self._name]
-        order.advance(self._store)
-        if count >= self._size:
+    def _make_room(self, key: str, value: bytes | int) -> None:
+        """Evict other entries, so that `value` fits the limits of the cache and of the node."""
+        tracker, limits = self._runtime.cache_tracker, self._store.limits
+        usage, leaf_key = tracker.open(self._name), self._entries.leaf_key(key)
+        spared, previous_size = (leaf_key,), usage.size_of(leaf_key)
+        growth = len(key) + (len(value) if type(value) is bytes else 0) - previous_size
+        if growth > 0 and limits is not None and not limits.make_room(growth, spared):
+            # The store itself rejects a write only once it is full, however large the value is.
+            reason = limits.full() or f"a value of {growth} bytes exceeds this node's memory_limit"
+            raise StoreFull(f"{reason}: only deletes and smaller values are accepted")
+        if not previous_size and 0 < self._size <= usage.entries:
+            most = MAX_DEFAULT_EVICTIONS if self._cull == DEFAULT_CULL else MAX_EVICTIONS
+            culled = min(usage.entries // max(1, self._cull), most)
             # A cache that exceeds its size, for example after a partition, must shrink.
-            wanted = max(count - self._size + 1, count // max(1, self._cull))
-            for key in order.take_oldest(self._store, min(wanted, MAX_EVICTIONS)):
-                self._entries.delete(key)
+            count = min(max(usage.entries - self._size + 1, culled), MAX_EVICTIONS)
+            tracker.evict(usage, usage.oldest(None, spared, count))
+        excess = usage.bytes + growth + ENTRY_OVERHEAD_BYTES - self._max_bytes
+        if self._max_bytes and excess > 0:
+            tracker.shrink(usage, excess, spared)
 
 
 def _has_passed(ttl: float | None) -> bool:

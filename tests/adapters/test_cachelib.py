@@ -136,8 +136,7 @@ def test_cache_that_another_process_filled_evicts_old_entries_without_a_scan(nod
     entries.update({f"{number:04}": b"" for number in reversed(range(5000))})
     CoterieCache("filled", threshold=5000).set("new", "data")
     evicted = [number for number in range(5000) if f"{number:04}" not in entries]
-    assert len(evicted) == 50
-    assert min(evicted) > 4500
+    assert evicted == [*range(4990, 5000)]
 
 
 def test_writes_wait_for_replication_only_when_configured(monkeypatch):

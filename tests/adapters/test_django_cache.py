@@ -240,7 +240,7 @@ def test_full_cache_evicts_oldest_values(make):
         cache.set(f"key{number}", number)
     # Overwriting a key does not evict anything.
     cache.set("key0", "new")
-    assert all(f"key{number}" in cache for number in range(30))
+    assert len(cache.keys("*")) == 30
     cache.set("one-more", 1)
     left = [number for number in range(30) if f"key{number}" in cache]
     assert left == [0, *range(11, 30)]

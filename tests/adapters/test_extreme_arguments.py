@@ -24,13 +24,16 @@ def valid_arguments(function):
 def every_operation():
     """Yield the name of each operation with valid arguments, including each call of a cache."""
     for name, function in OPERATIONS.items():
-        if name != "cache":
+        if not name.startswith("cache"):
             yield name, valid_arguments(function)
     for method, function in inspect.getmembers(ShardedCache, inspect.isfunction):
         if not method.startswith("_"):
             calls = [[method, *valid_arguments(function)]]
             for is_sharded, wait in (False, "nothing"), (False, "members"), (True, "members"):
                 yield "cache", ["django cache name", 2, 3, is_sharded, wait, calls]
+    for is_sharded in (False, True):
+        arguments = ["django cache name", 2, 3, is_sharded, "members", [["put", "key", 1, 60]]]
+        yield "cache.write", [[2, 1000, 0], *arguments]
 
 
 @sample_sizes(3, 200)

@@ -37,7 +37,8 @@ def test_logout_ends_the_session(node, site):
 
 @pytest.mark.parametrize("sharded", [False, True])
 def test_cache_entries_can_be_deleted(node, sharded):
-    cache = CoterieCache(f"{sharded}", sharded=sharded, threshold=10, default_timeout=0)
+    # With `wait`, the full node does not evict the entries itself.
+    cache = CoterieCache(f"{sharded}", sharded=sharded, wait=True, default_timeout=0)
     for key in "abc":
         cache.inc(key)
     with full(node):
