@@ -10,6 +10,7 @@ from coterie.agent import attach
 from coterie.agent.access.tokens import generate_token
 from coterie.agent.diagnosis import shard_checks
 from coterie.agent.diagnosis.findings import Finding
+from coterie.node.coordination.replicated_cache import ReplicatedCache
 from coterie.node.node import Node
 from tests.agent.dashboard.browser import needs_browser
 from tests.node.workers import clean_up
@@ -85,6 +86,17 @@ def test_read_only_address_shows_only_the_size_of_the_sessions(tab, node):
     tab.click(".names button", "django sessions")
     tab.wait_for_text("hides sessions", ".value-pane")
     assert "cookie" not in tab.text("main")
+
+
+def test_caches_are_shown_as_text_and_without_keys(tab, node, console_errors):
+    name = "cachelib <img src=x>"
+    ReplicatedCache(node, name).put("cookie", bytes(3000), None)
+    visit(tab, node)
+    tab.wait_for_text(name, ".caches")
+    cells = tab.value("[...document.querySelectorAll('.caches td')].map((td) => td.innerText)")
+    assert [cell.partition(" of ")[0] for cell in cells[:3]] == [name, "1", "2.9 KiB"]
+    assert "cookie" not in tab.text("main")
+    assert console_errors == []
 
 
 @pytest.mark.parametrize("scope", ["read", "write", "admin"])

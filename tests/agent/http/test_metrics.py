@@ -7,6 +7,7 @@ from urllib.request import urlopen
 
 from coterie.agent.http.metrics import (
     DROP_REASONS,
+    MAX_CACHES,
     MAX_MISSING_MEMBERS,
     MEDIA_TYPE,
     metrics,
@@ -14,6 +15,7 @@ from coterie.agent.http.metrics import (
 )
 from coterie.cli.demo.cluster import Agent
 from coterie.node import Node
+from coterie.node.coordination.replicated_cache import ReplicatedCache
 from tests.agent.http.calling import http_request
 from tests.agent.http.scraping import families, sample
 from tests.node.trio_nodes import config
@@ -64,6 +66,19 @@ async def test_member_labels_are_escaped_and_limited():
         assert named == missing[:MAX_MISSING_MEMBERS]
         assert sample(found["coterie_expected_members"]) == MAX_MISSING_MEMBERS + 2
         assert sample(found["coterie_present_members"]) == 1
+
+
+async def test_cache_labels_are_escaped_limited_and_free_of_passwords():
+    awkward = 'cachelib "b" \\c\n'
+    async with Node(config("solo")) as node:
+        for number in range(MAX_CACHES):
+            ReplicatedCache(node, f"cachelib {number}").put("key", b"small", None)
+        for name in (awkward, "django cache redis://ann:p@ss@db:6379/1"):
+            ReplicatedCache(node, name).put("key", bytes(1000), None)
+        entries = scrape(node)["coterie_cache_entries"]
+    assert len(entries.samples) == MAX_CACHES
+    assert sample(entries, cache=awkward, storage="replicated") == 1
+    assert sample(entries, cache="django cache redis://db:6379/1", storage="replicated") == 1
 
 
 def test_drop_reasons_match_gossip_source():
