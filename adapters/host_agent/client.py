@@ -74,7 +74,15 @@ STOP_SECONDS = 120.0
 LAUNCH_RETRY_SECONDS = 2.0
 """How long calls repeat the error of an agent process that did not get as far as its socket."""
 
-READS = frozenset({"sessions.find", "limits.is_running", "limits.window", "limits.check_exact"})
+READS = frozenset(
+    {
+        "sessions.find",
+        "sessions.read_page",
+        "limits.is_running",
+        "limits.window",
+        "limits.check_exact",
+    }
+)
 CACHE_READS = frozenset({"get", "find", "ttl", "keys"})
 
 

@@ -100,6 +100,7 @@ def visit(key, path=""):
 user_of, switch_user = lambda key: int(visit(key)), visit
 log_out = lambda key: visit(key, "logout")
 move = lambda: move_flask_sessions(redis, app)
+end = lambda user_id: end_flask_sessions(app.config["SESSION_CACHELIB"], user_id)
 """
 
 FRAMEWORKS = {
@@ -140,7 +141,7 @@ def test_move_keeps_logins_and_lifetimes_and_may_be_repeated(worker, framework):
     assert worker("[*map(user_of, keys)]") == [9, 0, 3, 4]
 
 
-@pytest.mark.parametrize("framework", ["django", "django-cache", "starsessions"])
+@pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_only_the_sessions_of_the_user_end(worker, framework):
     # The sessions fill more than one page.
     prepare(worker, framework, [5, 55] * 110)
