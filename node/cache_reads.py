@@ -12,6 +12,7 @@ from contextlib import suppress
 
 import trio
 
+from coterie.node.concurrency.node_lock import uninterrupted
 from coterie.node.context import NodeContext
 from coterie.node.errors import NodeError
 from coterie.node.messaging import Question
@@ -29,6 +30,7 @@ MIN_REPORT_BYTES = 5_000
 REPORT_TIMEOUT_SECONDS = 1.0
 
 
+@uninterrupted
 class ReadReports:
     """Sends the reports of one node, and calls `on_read` with each key that it receives."""
 

@@ -27,6 +27,7 @@ from coterie.crdt.store.formats import parse_key
 from coterie.gossip.sharding.names import MAP_PREFIX_BYTES, map_prefix
 from coterie.gossip.sharding.shard_numbers import shard_of
 from coterie.node.cache_reads import ReadReports
+from coterie.node.concurrency.node_lock import uninterrupted
 from coterie.node.context import NodeContext
 from coterie.node.coordination.cache_usage import CacheStatistics, CacheUsage, KeySize
 from coterie.node.coordination.sharded import ShardedMap
@@ -56,6 +57,7 @@ class Declaration(NamedTuple):
     protection: int
 
 
+@uninterrupted
 class CacheTracker:
     """The caches of one run of a node. Callers must hold the node's lock.
 
@@ -141,11 +143,11 @@ class CacheTracker:
 
     def declare(self, name: str, declaration: Declaration, *, is_sharded: bool = False) -> None:
         """Record the settings of a worker that is about to write to the cache `name`."""
-        if not all(type(field) is int and 0 <= field < 2**63 for field in declaration):
-            raise ValueError(f"the limits of a cache must be integers from 0, got {declaration}")
         cache = self.open(name, is_sharded=is_sharded)
         if (cache, declaration) in self._declared or self._store.in_batch:
             return
+        if not all(type(field) is int and 0 <= field < 2**63 for field in declaration):
+            raise ValueError(f"the limits of a cache must be integers from 0, got {declaration}")
         *limits, protection = declaration
         for kind, value in ((f"{Protection(protection)}", True), (LIMITS, limits)):
             if self._declarations.get(key := _declaration_key(cache, kind)) != value:
@@ -250,6 +252,7 @@ class CacheTracker:
                 cache.evictions += 1
 
     def _start_delete(self, cache: CacheUsage, key: bytes, size: int) -> None:
+        @trio.lowlevel.enable_ki_protection
         async def delete() -> None:
             try:
                 await self._open_sharded(cache.name).delete(decode_key(key[MAP_PREFIX_BYTES:]))

@@ -94,7 +94,9 @@ class CacheEntries:
         live = self.live_versions(key)
         if not live:
             return None
-        return detached(live[0].value) if live[0].token is None else self._sum(live)
+        if type(value := live[0].value) is bytes:
+            return value
+        return detached(value) if live[0].token is None else self._sum(live)
 
     def _sum(self, live: Sequence[Version]) -> int:
         base, _token = live[0].value
@@ -125,7 +127,10 @@ class CacheEntries:
         except (TypeError, ValueError):
             # An invalid key cannot exist.
             return []
-        return [*filter(self._is_live, self._versions(leaf_key))]
+        versions = self._versions(leaf_key)
+        if len(versions) == 1:
+            return versions if self._is_live(versions[0]) else []
+        return [*filter(self._is_live, versions)]
 
     def _is_live(self, version: Version) -> bool:
         now = self._store.clock.current_time()
@@ -134,9 +139,9 @@ class CacheEntries:
     def _versions(self, leaf_key: bytes) -> list[Version]:
         """Return the latest unconditional write and the adds that follow it, oldest first."""
         entry = self._store.entries.get(leaf_key, ())
+        if len(entry) < 2:
+            return [_decode(entry[0][STAMP], entry[0][PAYLOAD])] if entry else []
         versions = [_decode(write[STAMP], write[PAYLOAD]) for write in entry]
-        if len(versions) < 2:
-            return versions
         # Sort from newest to oldest. Concurrent touches have equal timestamps, and the longest
         # lifetime wins.
         versions.sort(key=lambda v: (v.stamp, v.value is DELETED, v.expires_at), reverse=True)

@@ -106,6 +106,7 @@ class CacheUsage:
                 self._uses += 1
                 queue[key] = self._uses << SIZE_BITS | value & SIZE_MASK
                 queue.move_to_end(key)
+                break
         return True
 
     def oldest(

@@ -18,6 +18,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from fnmatch import translate
+from functools import cached_property
 from secrets import token_bytes
 from typing import Any
 from weakref import WeakValueDictionary
@@ -87,8 +88,11 @@ class ReplicatedCache:
         self._cull = cull
         self._max_bytes = max_bytes
         self.map_names = name, name + TOTALS_SUFFIX
-        self.delegated_writes = CausalContext()
+
+    @cached_property
+    def delegated_writes(self) -> CausalContext:
         """The writes that other members have made on behalf of `add_in_cluster`."""
+        return CausalContext()
 
     # Reading.
 
