@@ -196,6 +196,11 @@ class ExpiryIndex:
                 self._irregular[key] = None
             self._reschedule(key, expires_at)
 
+    def on_write(self, key: bytes, payload: Payload) -> None:
+        """Update the schedule like `update`, after one new write has replaced the leaf at `key`."""
+        self._reschedule(key, expiry_of(payload) if is_expiring(payload) else None)
+        self._irregular.pop(key, None)
+
     def update(self, leaves: Mapping[bytes, Entry], removed_keys: Iterable[bytes]) -> None:
         """Update the schedule after `leaves` were written and `removed_keys` were removed."""
         entries, deadlines = self._entries, self.deadlines

@@ -344,9 +344,7 @@ class Kernel:
             # A rollback has undone this replica's very first updates.
             vector.pop(self.replica, None)
         self.context = change.context
-        # Local writes with a TTL have been scheduled in advance.
-        if self.expiries.deadlines or not change.is_local:
-            self.expiries.update(change.leaves, change.removed_keys)
+        self.expiries.update(change.leaves, change.removed_keys)
         if not change.is_local:
             self.join_count += 1
         self.last_counter = vector.get(self.replica, 0)

@@ -337,7 +337,8 @@ class TrackingKernel(Kernel):
         """
         base, replica = self._base_context or self._renew_base_context(), self.replica
         log = self.log.get(replica)
-        # The fast path handles only an accepted write to a key that has no state besides its leaf.
+        # The fast path handles only an accepted write to a key that has no state besides its leaf
+        # and its deadline. A write with a TTL has a deadline already, from `schedule_expiry`.
         if (
             base is None
             or log is None
@@ -345,7 +346,6 @@ class TrackingKernel(Kernel):
             or self.frozen
             or key in self.extra_contexts
             or key in self.removals
-            or key in self.expiries.deadlines
             or (self.limits is not None and not self.limits.admits(key, payload))
         ):
             return self._write_slowly(key, payload, stamp)
@@ -366,6 +366,8 @@ class TrackingKernel(Kernel):
             self.open_batch.originals.setdefault(key, (previous, ()))
             self.entries[key] = entry
             self.context._vector[replica] = self.last_counter = counter
+            if key in self.expiries.deadlines:
+                self.expiries.on_write(key, payload)
             self.hashes.changed[key] = None
             self.key_index.mark_changed(key)
             self._report_tracked((key,))
@@ -378,6 +380,8 @@ class TrackingKernel(Kernel):
             self._pending_change = key, entry, counter, base
             self.entries[key] = entry
             self.context._vector[replica] = self.last_counter = counter
+            if key in self.expiries.deadlines:
+                self.expiries.on_write(key, payload)
             log[counter] = key
             for queue in (queues.unsaved, queues.unsent):
                 if spans := queue.get(key):
