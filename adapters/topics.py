@@ -1,7 +1,7 @@
 """Carries the broadcasts of Channels and Socket.IO, through the host's agent or an embedded node.
 
 The broadcasts are the same on both paths, so all kinds of workers reach each other. Groups, rooms
-and queues stay in the worker. An agent has no state that its successor would need.
+and queues stay in the worker, and so do the positions from which it resumes with the next agent.
 
 An agent of 0.6.0 cannot relay broadcasts. A worker that meets one starts an embedded node. The
 worker keeps that node, because a move to the next agent could reorder or repeat messages.
@@ -20,9 +20,17 @@ from contextlib import suppress
 from typing import Any
 from weakref import WeakSet, ref
 
-from coterie.adapters.host_agent.connections import TICK_SECONDS, SilenceError, exchange, unwrap
+from coterie.adapters.host_agent.connections import (
+    TICK_SECONDS,
+    AgentExitedError,
+    SilenceError,
+    exchange,
+    unwrap,
+)
 from coterie.adapters.host_agent.protocol import SUBSCRIBE, Channel, Delivery, encode
+from coterie.adapters.positions import Positions
 from coterie.adapters.shared_node import given_agent, shared_node
+from coterie.crdt import CrdtError
 from coterie.crdt.core.values import unpack
 from coterie.node.errors import NodeClosed, NodeError
 from coterie.node.unix import register_at_fork
@@ -34,9 +42,6 @@ BROADCAST_RETRY_SECONDS = 0.005
 
 UNSUPPORTED_SIGN = "the running host agent does not support"
 """An agent of 0.6.0 rejects an unknown operation with this text."""
-
-INTERRUPTED_SIGN = "exited during a call"
-"""The error of a call that the agent may have applied has this text."""
 
 
 class Topic:
@@ -61,8 +66,9 @@ class Topic:
         self._node: Any = None
         """The embedded node, once this topic listens to it."""
         self._subscription: object = None
-        self._seen_until: float | None = None
-        """The agent's time of the last message from it."""
+        self._stream_positions = Positions()
+        self._has_ended = False
+        """Whether the last agent has ended its stream in order, so that none of it is missing."""
         # A single thread preserves the order. Python waits for it before the node leaves at exit.
         self._executor = ThreadPoolExecutor(1, "coterie-sender")
 
@@ -74,11 +80,11 @@ class Topic:
             try:
                 if agent.call("topics.publish", (self._name, payload), may_retry=False):
                     return
+            except AgentExitedError:
+                # A retry could deliver the message twice, and an error would close the sender's
+                # WebSocket. Each subscriber of the agent reports the possible loss.
+                return
             except NodeError as error:
-                # The agent was killed. A retry could deliver the message twice, and an error would
-                # close the sender's WebSocket. Each subscriber reports the possible loss.
-                if INTERRUPTED_SIGN in error.what:
-                    return
                 self._raise_unless_old_agent(error)
         self._send_through(shared_node(), payload)
 
@@ -143,9 +149,10 @@ class Topic:
         """Return a stream from the agent, or else listen to an embedded node and return None."""
         while (agent := given_agent()) is not None and not self._has_old_agent:
             _streams.add(stream := agent.connect())
-            request = encode((SUBSCRIBE, (self._name, self._seen_until)))
+            request = encode((SUBSCRIBE, (self._name, self._stream_positions.is_resuming)))
             try:
-                self._seen_until = unwrap(exchange(stream, request, agent.connections.ticks))
+                response = exchange(stream, request, agent.connections.ticks)
+                self._stream_positions.merge(unwrap(response), ())
                 return stream
             except (ConnectionError, SilenceError) as error:
                 agent.connections.on_failure(stream, error, may_retry=True)
@@ -165,6 +172,7 @@ class Topic:
 
     def _renew_stream(self) -> Channel | None:
         """Call `_connect` after the end of a stream. If it fails, wait a while and return None."""
+        self._stream_positions.is_resuming = True
         try:
             stream = self._connect()
         except Exception:
@@ -172,15 +180,25 @@ class Topic:
             log.debug("cannot subscribe to %r", self._name, exc_info=True)
             time.sleep(TICK_SECONDS)
             return None
-        self._on_loss("the host agent was replaced")
+        if stream is None or not self._has_ended:
+            self._on_loss("the host agent was replaced")
+        self._has_ended = False
         return stream
 
-    def _on_delivery(self, delivery: Delivery) -> None:
-        self._seen_until = delivery.time
-        if delivery.payload is None:
-            self._on_loss(f"missed {delivery.missed} broadcasts")
-        else:
-            self._on_payload(unpack(delivery.payload))
+    def _on_delivery(self, kind: int, *fields: Any) -> None:
+        if kind == Delivery.ENTRY:
+            *numbers, payload = fields
+            steps, lost = self._stream_positions.advance(*numbers)
+            if missed := lost + (steps if payload is None else 0):
+                self._on_loss(f"missed up to {missed} broadcasts")
+            if steps and payload is not None:
+                with suppress(CrdtError):
+                    self._on_payload(unpack(payload))
+        elif kind == Delivery.DROPPED:
+            self._on_loss(f"missed {fields[0]} broadcasts")
+        elif kind == Delivery.END:
+            self._stream_positions.merge(*fields)
+            self._has_ended = True
 
 
 def _read(reference: ref[Topic], stream: Channel | None) -> None:
@@ -199,9 +217,14 @@ def _read(reference: ref[Topic], stream: Channel | None) -> None:
         if process != os.getpid() or (topic := reference()) is None or topic._subscription:
             return
         if message:
-            topic._on_delivery(Delivery(*message))
+            topic._on_delivery(*message)
         elif stream is None:
+            # A new agent would register this process as a worker again.
+            if (agent := given_agent()) is not None and agent.is_exiting:
+                return
             stream = topic._renew_stream()
+        if topic._stream_positions.give_up():
+            topic._on_loss("the host agent was replaced, and another member has gone meanwhile")
 
 
 def log_failure(future: Future[None]) -> None:

@@ -192,6 +192,7 @@ class Agent:
         """Start the node, merge the data of earlier agents, and let the server apply requests."""
         node = BlockingNode(self._config)
         internal_api.mark_host_agent(node)
+        self._server.relay.follow(node)
         node.start()
         merged = []
         try:

@@ -120,6 +120,11 @@ class AgentClient:
         """Whether this process is root, and its agent runs as the user of `gunicorn --user`."""
         return self._user != ROOT and os.geteuid() == ROOT
 
+    @property
+    def is_exiting(self) -> bool:
+        """Whether this process is running its exit handlers, and no longer counts as a worker."""
+        return self._is_exiting
+
     def start(self) -> None:
         """Start the agent when the first adapter is created. Raise only for wrong settings.
 

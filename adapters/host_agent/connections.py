@@ -51,6 +51,10 @@ class NotAppliedError(ConnectionError):
     """The connection has ended, and the agent has certainly not applied the request."""
 
 
+class AgentExitedError(NodeError):
+    """The agent has exited during a call, which it may have applied."""
+
+
 class SilenceError(Exception):
     """The agent has not responded in time."""
 
@@ -158,7 +162,7 @@ class Connections:
         )
 
     def _exited_error(self) -> NodeError:
-        return NodeError(
+        return AgentExitedError(
             f"the host agent of {self._application!r} exited during a call",
             why="the call may have been applied; the next call starts a new agent",
         )

@@ -19,7 +19,7 @@ from contextlib import suppress
 from enum import IntEnum
 from io import BytesIO
 from threading import get_native_id
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgpack
 
@@ -45,17 +45,20 @@ RETIRE = "retire"
 """Asks the agent to exit in favor of a service. The result is False if the agent is a service."""
 
 SUBSCRIBE = "topics.subscribe"
-"""The operation after whose response a connection carries only a `Delivery` for each broadcast."""
+"""The operation after whose response a connection carries only `[Delivery, *fields]` messages."""
 
 
-class Delivery(NamedTuple):
-    """A broadcast for a subscribed worker, or a report of lost broadcasts."""
+class Delivery(IntEnum):
+    """The kind of a message for a subscribed worker."""
 
-    time: float
-    """The result of `monotonic` in the agent."""
-    payload: bytes | None
-    """The payload as msgpack, or None in a report."""
-    missed: int
+    ENTRY = 0
+    """The fields of a `StreamEntry`, without its topic."""
+    DROPPED = 1
+    """The number of messages that did not fit in the worker's backlog."""
+    END = 2
+    """The agent is exiting, and has dropped nothing unreported. The fields are its position in the
+    broadcasts of each process, and the processes from which it expected further broadcasts.
+    """
 
 
 class Status(IntEnum):

@@ -1,11 +1,11 @@
 """Streams the broadcasts that the agent's node receives to the workers that have subscribed.
 
 A worker turns a connection into a stream with a `SUBSCRIBE` request. After the response, the agent
-only writes to that connection, and each message is a `Delivery`.
+only writes to that connection.
 
-When an agent is replaced, its workers reconnect in any order, so one worker may publish before
-another has subscribed again. A new agent therefore keeps its first broadcasts, and *replays* them
-to each worker that comes from an earlier agent.
+A new agent fetches the broadcasts that other members still retain, and its workers reconnect in any
+order. The agent therefore keeps the recent entries, and *replays* them to each worker that comes
+from an earlier agent. The worker skips the entries that it already has (see `positions.py`).
 """
 
 from __future__ import annotations
@@ -15,20 +15,24 @@ from collections import deque
 from collections.abc import Container
 from contextlib import suppress
 from threading import Lock, Thread
-from typing import Any
 
 from coterie.adapters.host_agent.acceptor import Connection
 from coterie.adapters.host_agent.protocol import SEND_FLAGS, Delivery, Status, encode, monotonic
-from coterie.adapters.shared_node import given_node, shared_node
-from coterie.crdt.core.values import pack
-from coterie.gossip import UserEvent, UserEventsLost
-from coterie.node import internal_api
+from coterie.adapters.positions import remember
+from coterie.adapters.shared_node import shared_node
+from coterie.gossip.effects import StreamEntry
+from coterie.node import BlockingNode, internal_api
 
 MAX_BACKLOG_BYTES = 32 * 1024 * 1024
-"""Maximum size of the unsent messages of one stream, and of the messages kept for a replay."""
+"""Maximum size of the unsent messages of one stream."""
+
+MAX_REPLAY_BYTES = 24 * 1024 * 1024
+"""Maximum size of the entries that are kept for a replay. They fit in a backlog."""
+
+ENTRY_OVERHEAD_BYTES = 200
 
 REPLAY_SECONDS = 30.0
-"""How long after the start of its node the agent offers a replay."""
+"""How long an entry is kept for a replay."""
 
 CLOSE_TIMEOUT_SECONDS = 2.0
 """How long an exiting agent waits for slow workers to read their backlogs."""
@@ -80,7 +84,7 @@ class Stream:
     def _take_message(self) -> bytes | None:
         with self._lock:
             if self._dropped and self._backlog_bytes < MAX_BACKLOG_BYTES // 2:
-                self._backlog.append(report := encode(Delivery(monotonic(), None, self._dropped)))
+                self._backlog.append(report := encode((Delivery.DROPPED, self._dropped)))
                 self._backlog_bytes += len(report)
                 self._dropped = 0
             if not self._backlog:
@@ -88,6 +92,11 @@ class Stream:
                 return None
             self._backlog_bytes -= len(self._backlog[0])
             return self._backlog.popleft()
+
+    def end(self, message: bytes) -> None:
+        """Push the last message, unless the worker would then miss the report of a drop."""
+        if not self._dropped:
+            self.push(message)
 
     def wait_until_sent(self, deadline: float) -> None:
         """Wait until the backlog is empty, or until `deadline`."""
@@ -99,68 +108,84 @@ class Relay:
     """The streams of one server."""
 
     def __init__(self) -> None:
-        self._created_at = monotonic()
         self._lock = Lock()
         """Orders the messages of all streams. Never held while calling the node."""
         self._streams: list[Stream] = []
-        self._node: Any = None
-        self._listener: object = None
-        self._replay: list[tuple[str, bytes]] = []
-        """The topic and the message of each of the first broadcasts."""
+        self._node: BlockingNode | None = None
+        self._replay: deque[tuple[float, StreamEntry]] = deque()
+        """The recent entries, each with the time of its arrival."""
         self._replay_bytes = 0
-        self._replay_until = self._created_at
+        self._expired: dict[bytes | int, StreamEntry] = {}
+        """For each process, the last entry that has left `_replay`, without its payload."""
+        self._latest: dict[bytes | int, StreamEntry] = {}
+        """For each process, the last entry, without its payload."""
 
-    def follow_node(self) -> None:
-        """Listen to the agent's node, which changes when a service restarts a failed node."""
-        if (node := given_node()) is not None and node is not self._node:
-            self._replay_until = monotonic() + REPLAY_SECONDS
-            self._node, self._listener = node, internal_api.listen_to_all(node, self._on_event)
+    def follow(self, node: BlockingNode) -> None:
+        """Relay the broadcasts of `node`, which must not have started yet."""
+        self._node = node
+        internal_api.relay_broadcasts(node, self._on_entry)
 
-    def subscribe(self, connection: Connection, topic: str, seen_until: float | None) -> None:
+    def subscribe(self, connection: Connection, topic: str, is_resuming: bool) -> None:
         """Respond to a `SUBSCRIBE` request, and stream the broadcasts of `topic`.
 
-        `seen_until` is the time of the last message that the worker has from an agent, if any.
+        A new worker gets its first positions as the response. Other workers get a replay.
         """
         # Other members send their broadcasts only to a node that has joined.
         shared_node()
         connection.begin_stream()
         stream = Stream(connection, topic)
         with self._lock:
-            # If this agent ran beside the worker's previous agent, a replay would repeat messages.
-            is_successor = seen_until is not None and seen_until < self._created_at
-            stream.push(encode((Status.RESULT, monotonic(), [])))
-            for its_topic, message in self._replay if is_successor else ():
-                if its_topic == topic:
-                    stream.push(message)
+            latest = () if is_resuming else self._latest.values()
+            positions = [(each.process, max(each.sequence, each.first_owed - 1)) for each in latest]
+            stream.push(encode((Status.RESULT, positions, [])))
+            if is_resuming:
+                entries = [*self._expired.values(), *(entry for _, entry in self._replay)]
+                stream.push(b"".join(_encode(each) for each in entries if _concerns(each, stream)))
             self._streams.append(stream)
 
     def prune(self, connections: Container[Connection]) -> None:
-        """Free the streams whose connections are not in `connections`, and an expired replay."""
+        """Free the streams whose connections are not in `connections`, and the old entries."""
         with self._lock:
             self._streams = [each for each in self._streams if each.connection in connections]
-            if monotonic() > self._replay_until:
-                self._replay.clear()
+            while self._replay and self._replay[0][0] < monotonic() - REPLAY_SECONDS:
+                self._expire_entry()
 
     def drain(self) -> None:
-        """Give the workers time to read their backlogs. Call this after the node has stopped."""
+        """End the streams, and give the workers time to read them. The node must have stopped."""
+        origins = [] if self._node is None else internal_api.open_origins(self._node)
+        positions = [(each.process, each.sequence) for each in self._latest.values()]
+        for stream in self._streams:
+            stream.end(encode((Delivery.END, positions, origins)))
         deadline = monotonic() + CLOSE_TIMEOUT_SECONDS
         for stream in self._streams:
             stream.wait_until_sent(deadline)
 
-    def _on_event(self, event: UserEvent | UserEventsLost) -> None:
+    def _on_entry(self, entry: StreamEntry) -> None:
         with self._lock:
-            now = monotonic()
-            if isinstance(event, UserEventsLost):
-                for stream in self._streams:
-                    stream.push(encode(Delivery(now, None, event.missed)))
-                return
-            streams = [each for each in self._streams if each.topic == event.topic]
-            is_kept = now < self._replay_until and self._replay_bytes < MAX_BACKLOG_BYTES
-            if not streams and not is_kept:
-                return
-            message = encode(Delivery(now, pack(event.payload), 0))
-            if is_kept:
-                self._replay.append((event.topic, message))
-                self._replay_bytes += len(message)
-            for stream in streams:
-                stream.push(message)
+            remember(self._latest, entry.process, entry._replace(payload=None))
+            self._replay.append((monotonic(), entry))
+            self._replay_bytes += _size_of(entry)
+            while self._replay_bytes > MAX_REPLAY_BYTES:
+                self._expire_entry()
+            if streams := [each for each in self._streams if _concerns(entry, each)]:
+                message = _encode(entry)
+                for stream in streams:
+                    stream.push(message)
+
+    def _expire_entry(self) -> None:
+        _, entry = self._replay.popleft()
+        self._replay_bytes -= _size_of(entry)
+        remember(self._expired, entry.process, entry._replace(payload=None))
+
+
+def _concerns(entry: StreamEntry, stream: Stream) -> bool:
+    return entry.payload is None or entry.topic == stream.topic
+
+
+def _size_of(entry: StreamEntry) -> int:
+    return ENTRY_OVERHEAD_BYTES + len(entry.payload or b"")
+
+
+def _encode(entry: StreamEntry) -> bytes:
+    process, epoch, sequence, first_owed, _, payload = entry
+    return encode((Delivery.ENTRY, process, epoch, sequence, first_owed, payload))

@@ -102,7 +102,7 @@ class Server:
         """Whether a worker has made a call."""
         self.has_news = Event()
         """Set when the agent's main loop should run without delay."""
-        self._relay = Relay()
+        self.relay = Relay()
         self.acceptor = Acceptor(self._serve, self._check)
 
     def fingerprints(self) -> set[str]:
@@ -135,7 +135,6 @@ class Server:
 
     def resume(self) -> None:
         """Start applying requests."""
-        self._relay.follow_node()
         self._failure, self._is_paused = None, False
 
     def pause(self) -> None:
@@ -149,7 +148,7 @@ class Server:
     def close(self) -> None:
         """Remove the sockets of a paused server, and send its workers to the next agent."""
         # The acceptor still sends signs of life for the held requests meanwhile.
-        self._relay.drain()
+        self.relay.drain()
         self._is_closed = True
         self.acceptor.close()
         # Each worker gets the last warnings, because any of them may never make another call.
@@ -170,7 +169,7 @@ class Server:
             is_slow = since is not None and now > since + CHECK_INTERVAL_SECONDS
             if is_slow and now < max(since or 0, self._progress[0]) + MAX_CALL_SECONDS:
                 connection.notify(encode((Status.WORKING, None, [])))
-        self._relay.prune(self.acceptor.connections)
+        self.relay.prune(self.acceptor.connections)
         self._owner.check_files()
 
     # Requests.
@@ -226,7 +225,7 @@ class Server:
     def _execute(self, connection: Connection, request: Launch | list[Any]) -> None:
         if not isinstance(request, Launch) and request[0] == SUBSCRIBE:
             self.has_served = True
-            self._relay.subscribe(connection, *request[1])
+            self.relay.subscribe(connection, *request[1])
         else:
             connection.respond(_response(self._apply, [request], self._warnings.take))
 

@@ -23,6 +23,12 @@ a suspicion or failure, and occasionally with an `Ack` for as long as the member
 detects a gap requests the missing events (see `gap_repair.py`). Events that no member has retained
 are reported as lost.
 
+*Relays.* A relay passes events on to clients, such as the workers of a host agent, that outlive it.
+A client has missed the events between two relays. A relay therefore asks each member for the start
+of its stream, and also fetches the retained events from before that start. The application gets
+none of those, but the relay reports every step as a `StreamEntry`, and the client picks the entries
+that follow its own position.
+
 Retained events, buffered events, pending requests and the size of a repair response are all
 bounded.
 
@@ -37,16 +43,19 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
+from coterie.gossip.effects import StreamEntry
 from coterie.gossip.member import REPLICA_BYTES, Claim
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.wire.user_messages import (
     MAX_EVENT_BYTES,
     MAX_MARKS,
+    Broadcast,
     BurstAck,
     Event,
     EventNack,
     EventPart,
     HighWaterMarks,
+    Query,
     SequencedMessage,
     StreamStart,
     decode_sequenced,
@@ -153,6 +162,8 @@ class Broadcasts:
         self._transport = shared.outbox.transport
         self._deliver = deliver
         self._on_lost = on_lost
+        self.is_relay = False
+        """Whether to report each `StreamEntry`. Set this before the peer joins."""
         self.counts: Counter[str] = Counter()
         self._own = EventStream(self._membership.me.epoch, next=1)
         self._bursts = Bursts(shared, lambda: self._own)
@@ -241,6 +252,8 @@ class Broadcasts:
         else:
             self._bursts.on_sent_individually(first)
             self._gossip(frames[0], (), now)
+        own.replica = me.extensions[:REPLICA_BYTES]
+        self._report_entry(own, event)
         self._deliver(event, now)
         return event.sequence
 
@@ -457,6 +470,8 @@ class Broadcasts:
                 if old_next and replica and old_replica == replica:
                     stream.next = old_next
                     stream.highest = old_next - 1
+            if replica and previous.replica == replica and resume_at:
+                stream.first_owed = previous.first_owed
         self._prune_streams()
         return stream
 
@@ -475,12 +490,42 @@ class Broadcasts:
         for numbered in stream.ready():
             event = self._reassembler.add(numbered)
             if event is not None:
-                self.counts["received"] += 1
-                self._deliver(event, now)
+                self._report_entry(stream, event)
+                if event.sequence >= stream.first_owed:
+                    self.counts["received"] += 1
+                    self._deliver(event, now)
         if stream.has_gaps:
             self._repair.request_missing(origin, stream, source, now)
         else:
             self._repair.stop(origin)
+
+    # Relays.
+
+    def _report_entry(self, stream: EventStream, event: Event | None = None) -> None:
+        """Report `event`, or else that `stream` has skipped to its next number."""
+        if not self.is_relay:
+            return
+        process, skipped_to = stream.replica or stream.epoch, (stream.next or 1) - 1
+        entry = StreamEntry(process, stream.epoch, skipped_to, stream.first_owed)
+        if isinstance(event, Broadcast):
+            entry = entry._replace(
+                sequence=event.sequence, topic=event.topic, payload=event.payload
+            )
+        if not isinstance(event, Query):
+            self._outbox.effects.append(entry)
+
+    def _request_starts(self, now: int) -> None:
+        """Ask the members where their streams start. An idle origin may not advertise its own."""
+        for member in self._membership.others():
+            stream = self._stream_for(member, member.epoch)
+            if stream is not None and stream.next is None:
+                self._repair.request_missing(member.name, stream, member.name, now)
+
+    def open_origins(self) -> list[bytes | int]:
+        """Return the other processes from which further events may arrive."""
+        incomplete = [each for each in self._streams.values() if (each.next or 1) <= each.highest]
+        running = map(_process_of, self._membership.others())
+        return [*running, *(each.replica or each.epoch for each in incomplete)]
 
     # Repair.
 
@@ -499,8 +544,10 @@ class Broadcasts:
 
     def _on_repair_timeout(self, origin: str, stream: EventStream, source: str, now: int) -> None:
         """Skip the missing events after a repair timeout, and deliver the buffered events."""
-        self._skip(origin, stream, None)
-        self._advance(origin, stream, source, now)
+        # A relay also asks origins that have no known events.
+        if stream.highest:
+            self._skip(origin, stream, None)
+            self._advance(origin, stream, source, now)
 
     def _skip(self, origin: str, stream: EventStream, to: int | None) -> None:
         """Skip missing events, and report them as lost."""
@@ -510,8 +557,11 @@ class Broadcasts:
             self._report_lost(origin, missed)
 
     def _report_lost(self, origin: str, missed: int) -> None:
-        self.counts["lost"] += missed
-        self._on_lost(origin, missed)
+        stream = self._streams[origin]
+        self._report_entry(stream)
+        if (stream.next or 1) > stream.first_owed:
+            self.counts["lost"] += missed
+            self._on_lost(origin, missed)
 
     def on_event_nack(self, nack: EventNack, requester: Claim) -> None:
         """Retransmit the requested events that are still retained."""
@@ -544,7 +594,10 @@ class Broadcasts:
         if sender != start.origin or stream is None or stream.epoch != start.epoch:
             return
         if stream.next is None:
-            stream.begin(start.first_owed)
+            stream.first_owed = start.first_owed
+            earliest = min(start.first_owed, start.first_retained)
+            stream.begin(earliest if self.is_relay else start.first_owed)
+            self._report_entry(stream)
         stream.observe(max(start.first_owed, start.first_retained) - 1)
         while stream.next is not None and stream.next < start.first_retained:
             if stream.next not in stream.waiting:
@@ -557,6 +610,8 @@ class Broadcasts:
     def on_joined(self, member: Claim) -> None:
         """Record where the local stream starts for a new member, which gets all later events."""
         self._record_start(member)
+        if self.is_relay:
+            self._timers.set("starts", 0, self._request_starts)
         if len(self._stream_starts) > 2 * len(self._membership) + 16:
             starts = self._stream_starts.items()
             self._stream_starts = {name: at for name, at in starts if self._membership.get(name)}
@@ -593,6 +648,8 @@ class Broadcasts:
 
     def on_recovered(self, name: str) -> None:
         """Send `HighWaterMarks` to a recovered member, which may have missed events."""
+        if self.is_relay:
+            self._timers.set("starts", 0, self._request_starts)
         member = self._membership.get(name)
         if member is None or not (self._own.highest or self._streams):
             return

@@ -95,6 +95,7 @@ def create_peer(
             well_known_ports=resources.well_known_ports if options.port_range is None else None,
         )
         peer.rebalancer.settings = config.copies, config.shard_weight
+        peer.components.broadcasts.is_relay = options.is_host_agent
         if len(peer.store.entries) > SORT_SLICE_KEYS:
             # Sort the loaded keys before the protocol starts. Sorting them in slices later
             # would take five times as long.

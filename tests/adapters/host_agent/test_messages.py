@@ -94,12 +94,12 @@ def test_orderly_replacement_loses_no_message(host, event):
     else:
         old.stop() if event == "new version" else agent.terminate()
         until(lambda: has_exited(agent), 60)
-    until(lambda: has_warned(sender), 60)
     sender("run(layer.send('jobs', {'value': 'job'}))")
     assert receiver("hear(1, 'jobs')") == ["job"]
     count = sender("stop()")
     frozen.resume()
     assert receiver("hear_until('end')") == [*range(count), "end"]
+    assert not has_warned(receiver)
     heard = late("hear_until('end')")
     # A worker that is frozen for the whole replacement loses what did not fit in its socket.
     assert heard == [*sorted(set(heard[:-1])), "end"]
@@ -152,12 +152,12 @@ def test_backlog_is_bounded_and_the_loss_is_reported(monkeypatch):
     theirs.settimeout(30)
     stream, worker = relay.Stream(Connection(ours), "topic"), Channel(theirs)
     for number in range(1000):
-        stream.push(encode(Delivery(number, bytes(10_000), 0)))
+        stream.push(encode((Delivery.ENTRY, number, bytes(10_000))))
     received, missed = [], 0
     while len(received) + missed < 1000:
-        delivery = Delivery(*worker.receive())
-        received += [delivery.time] if delivery.payload else []
-        missed += delivery.missed
+        kind, number, *_ = worker.receive()
+        received += [number] if kind == Delivery.ENTRY else []
+        missed += number if kind == Delivery.DROPPED else 0
     assert received == sorted(set(received))
     assert missed > 900
 
@@ -171,6 +171,55 @@ def test_messages_cross_hosts(host, other_host):
     kill(other_host.agent)
     until(lambda: has_warned(there), 60)
     assert_all_hear_each_other(there, here)
+
+
+@long
+@pytest.mark.parametrize(
+    ("event", "release"), [("restart", "current"), ("restart", "previous"), ("kill", "current")]
+)
+def test_worker_gets_what_another_host_sent_between_two_agents(
+    host, other_host, old_release, event, release
+):
+    address = f"127.0.0.1:{reserve_port()}"
+    prefix = old_release if release == "previous" else ()
+    sender = start(other_host, *prefix, cluster="chat", bind=address, **SECRET)
+    sender("say('before the subscription')")
+    settings = {"cluster": "chat", "join": [address], **SECRET}
+    service = host.start_service(**settings)
+    receiver = start(host, **settings)
+    sender("say('first')")
+    assert receiver("hear()") == ["first"]
+    service.terminate() if event == "restart" else service.kill()
+    service.wait(60)
+    sender("say(*range(500), 'x' * 100_000)")
+    host.start_service(**settings)
+    newcomer = start(host, **settings)
+    sender("say('end')")
+    assert receiver("hear_until('end')") == [*range(500), "x" * 100_000, "end"]
+    assert newcomer("hear()") == ["end"]
+    assert has_warned(receiver) == (event == "kill")
+    assert not has_warned(newcomer)
+
+
+@long
+@pytest.mark.parametrize("cause", ["too many messages", "sender is gone"])
+def test_worker_warns_of_messages_that_no_member_retains(host, other_host, cause):
+    address = f"127.0.0.1:{reserve_port()}"
+    sender = start(other_host, cluster="chat", bind=address, **SECRET)
+    settings = {"cluster": "chat", "join": [address], **SECRET}
+    service = host.start_service(**settings)
+    receiver = start(host, **settings)
+    service.terminate()
+    service.wait(60)
+    sender("say(*['x' * 50_000] * 20, 'end')")
+    if cause == "sender is gone":
+        agent = other_host.agent
+        sender.stop()
+        kill(agent)
+    host.start_service(**settings)
+    until(lambda: has_warned(receiver), 60)
+    if cause == "too many messages":
+        assert 5 < len(receiver("hear_until('end')")) < 20
 
 
 @pytest.mark.parametrize("release", ["previous", pytest.param("current", marks=long)])
