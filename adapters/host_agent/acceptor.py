@@ -162,22 +162,26 @@ class Acceptor:
     def _watch_sockets(self) -> None:
         check_at = monotonic()
         while not self._is_closed:
-            for key, _ in self._selector.select(CHECK_INTERVAL_SECONDS):
-                if isinstance(key.data, Listener):
-                    self._accept(key.data.sock)
-                elif key.data is None:
-                    self._woken.recv(4096)
-                else:
-                    self._selector.unregister(key.fileobj)
-                    key.data.waiting_since = monotonic()
-                    self._ready.put(key.data)
-            while self._returned:
-                connection = self._returned.popleft()
-                self._selector.register(connection.sock, EVENT_READ, connection)
+            self._select()
             self._add_threads()
             if monotonic() >= check_at:
                 check_at = monotonic() + CHECK_INTERVAL_SECONDS
                 self._check()
+
+    def _select(self) -> None:
+        """Handle one round of events. A variable that outlived it would keep a connection open."""
+        for key, _ in self._selector.select(CHECK_INTERVAL_SECONDS):
+            if isinstance(key.data, Listener):
+                self._accept(key.data.sock)
+            elif key.data is None:
+                self._woken.recv(4096)
+            else:
+                self._selector.unregister(key.fileobj)
+                key.data.waiting_since = monotonic()
+                self._ready.put(key.data)
+        while self._returned:
+            connection = self._returned.popleft()
+            self._selector.register(connection.sock, EVENT_READ, connection)
 
     def _accept(self, listener: socket.socket) -> None:
         try:
