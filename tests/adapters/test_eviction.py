@@ -193,6 +193,16 @@ def test_full_disk_keeps_most_of_the_cache(start, tmp_path, size):
     assert statistics(node)["cachelib pages"].entries > fitting / 2
 
 
+def test_records_that_shrink_free_their_pages(start, tmp_path):
+    """An evicted entry shrinks to a tombstone, which stays as long as a member is absent."""
+    node = start(data_dir=tmp_path, disk_limit=2 * LIMIT)
+    for value in (PAGE[:3000], b""):
+        for number in range(100):
+            node.map("own").put(f"{number}", value)
+        internal_api.block_for_commit(node)
+    assert used(node, "disk") < LIMIT / 4
+
+
 def test_limit_in_bytes_evicts_and_refuses(start):
     node = start()
     cache = CoterieCache("pages", max_bytes=55_000)
