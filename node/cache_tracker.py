@@ -22,7 +22,7 @@ from coterie.crdt import CrdtError, LWWMap
 from coterie.crdt.core.fragment import STAMP, Entry
 from coterie.crdt.core.keys import decode_key, encode_key
 from coterie.crdt.core.paths import CACHE_PREFIXES, section
-from coterie.crdt.store.cache_entries import TOTALS_SUFFIX, CacheEntries
+from coterie.crdt.store.cache_entries import TOTALS_SUFFIX, CacheEntries, entry_of_total
 from coterie.crdt.store.formats import parse_key
 from coterie.gossip.sharding.names import MAP_PREFIX_BYTES, map_prefix
 from coterie.gossip.sharding.shard_numbers import shard_of
@@ -122,8 +122,14 @@ class CacheTracker:
 
     def _on_change(self, key: bytes) -> None:
         if (cache := self._by_prefix.get(_section_of(key))) is None:
-            name, kind, _prefix = parse_key(key)
-            if kind is not LWWMap or name.endswith(TOTALS_SUFFIX):
+            name, kind, prefix = parse_key(key)
+            if kind is not LWWMap:
+                return
+            if name.endswith(TOTALS_SUFFIX):
+                # An increment does not write the entry itself, but counts as a use.
+                if cache := self._caches.get((name.removesuffix(TOTALS_SUFFIX), False)):
+                    entry_key = cache.prefix + entry_of_total(key[len(prefix) :])
+                    cache.promote(entry_key, unless_recent=False)
                 return
             cache = self.open(name)
         cache.update(key, self._store.entries.get(key, ()))

@@ -325,6 +325,12 @@ class CacheEntries:
                 self._write(leaf_key, versions)
 
 
+def entry_of_total(encoded_key: bytes) -> bytes:
+    """Return the encoded key of the entry that a key in the map of totals belongs to."""
+    # The key has a byte for its type, the token, the writer, a zero byte and the entry's key.
+    return encoded_key[1 + TOKEN_BYTES :].partition(b"\0")[2]
+
+
 @lru_cache(256)
 def _prefixes(name: str) -> tuple[bytes, bytes]:
     return section(b"", name, LWWMap), section(b"", name + TOTALS_SUFFIX, LWWMap)

@@ -241,6 +241,14 @@ def test_entry_in_use_is_not_evicted(start, use):
         assert getattr(cache, use)("cart", *[600] * (use == "touch"))
 
 
+def test_counter_in_use_is_not_evicted(start):
+    start()
+    cache = CoterieCache("pages", threshold=30)
+    for number in range(1, 100):
+        assert cache.inc("attempts") == number
+        cache.set(f"page-{number}", "text")
+
+
 def test_read_on_another_member_spares_an_entry_without_a_write_or_an_event(serve):
     with cluster("ab") as (a, b):
         serve(a)
