@@ -58,9 +58,11 @@ def check_max_entries(option: str, value: Any) -> int:
 
 
 def check_max_bytes(option: str, value: object) -> int | None:
-    """Return a size such as ``64MiB`` in bytes, or None if the option is not set."""
+    """Return a size such as ``64MiB`` in bytes, or None for no limit, which 0 also means."""
+    if type(value) is float and value.is_integer():
+        value = int(value)
     try:
-        return None if value is None else parse_size(value)
+        return None if value in (None, 0, "0", math.inf) else parse_size(value)
     except ValueError as error:
         raise ValueError(f"the cache option {option} {error}") from None
 

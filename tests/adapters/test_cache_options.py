@@ -52,7 +52,7 @@ def test_valid_values(options, parameter, meanings, opened):
         ("MAX_ENTRIES threshold", [None, -1, "10k", "", "1e5", math.nan, False]),
         ("threshold", ["500"]),
         ("CULL_FREQUENCY", [-1, "often"]),
-        ("MAX_BYTES max_bytes", [0, -1, "much", 1.5, True]),
+        ("MAX_BYTES max_bytes", [-1, "much", 1.5, True]),
         ("WAIT wait SHARDED sharded", ["False", "0", " no ", "OFF", "None"]),
         ("TIMEOUT default_timeout", ["5m", "None", "1.5", math.inf, math.nan]),
         ("AGENT agent", ["", "redis://cache/1", Path("agent.sock"), False]),

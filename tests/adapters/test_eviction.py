@@ -207,10 +207,19 @@ def test_limit_in_bytes_evicts_and_refuses(start):
     node = start()
     cache = CoterieCache("pages", max_bytes=55_000)
     fill(cache, 20)
-    with pytest.raises(ValueError, match="larger than 55000"):
+    with pytest.raises(ValueError, match="larger than 54985"):
         cache.set("page-19", bytes(60_000))
+    with pytest.raises(ValueError, match="must not be larger"):
+        cache.set("long key" * 50, bytes(54_900))
     assert sorted(node.map("cachelib pages")) == [f"page-{number}" for number in range(15, 20)]
     assert 50_000 < statistics(node)["cachelib pages"].bytes <= 55_000
+
+
+@pytest.mark.parametrize(("max_bytes", "limit"), [(0, None), ("0", None), (5e6, 5_000_000)])
+def test_limit_in_bytes_takes_the_same_numbers_as_the_limit_in_entries(start, max_bytes, limit):
+    node = start()
+    fill(CoterieCache("pages", max_bytes=max_bytes), 1)
+    assert statistics(node)["cachelib pages"].max_bytes == limit
 
 
 def test_oversized_value_is_refused_in_the_worker(start, monkeypatch):
