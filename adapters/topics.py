@@ -32,7 +32,7 @@ from coterie.adapters.positions import Positions
 from coterie.adapters.shared_node import given_agent, shared_node
 from coterie.crdt import CrdtError
 from coterie.crdt.core.values import unpack
-from coterie.node.errors import NodeClosed, NodeError
+from coterie.node.errors import NodeError
 from coterie.node.unix import register_at_fork
 
 log = logging.getLogger("coterie")
@@ -99,10 +99,10 @@ class Topic:
 
     def send_soon(self, payload: Any) -> None:
         """Broadcast `payload` without waiting, and only log a failure."""
-        # RuntimeError means that the interpreter is exiting.
-        with suppress(NodeClosed, RuntimeError):
+        # RuntimeError means that the interpreter is exiting, and `defer` may then send at once.
+        with suppress(NodeError, RuntimeError):
             if self._node is None:
-                self._executor.submit(self.send, payload).add_done_callback(log_failure)
+                self.defer(self.send, payload).add_done_callback(log_failure)
             elif not self._try_broadcast(self._node, payload):
                 self._executor.submit(self._send_through, self._node, payload)
 

@@ -325,7 +325,7 @@ class AgentClient:
         elif operation in ("limits.count", "limits.hit_exact"):
             is_read = not arguments[-1]
         else:
-            is_read = not operation or operation in READS
+            is_read = not operation or operation in READS or operation == "topics.publish"
         return is_read or not files.can_write_to(data_dir)
 
     def _awaits_service(self) -> bool:

@@ -41,9 +41,9 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Collection
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
-from coterie.gossip.effects import StreamEntry
+from coterie.gossip.effects import Effect, StreamEntry
 from coterie.gossip.member import REPLICA_BYTES, Claim
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.wire.user_messages import (
@@ -512,7 +512,8 @@ class Broadcasts:
                 sequence=event.sequence, topic=event.topic, payload=event.payload
             )
         if not isinstance(event, Query):
-            self._outbox.effects.append(entry)
+            # The public type omits the entry, because no other driver can make a peer a relay.
+            self._outbox.effects.append(cast("Effect", entry))
 
     def _request_starts(self, now: int) -> None:
         """Ask the members where their streams start. An idle origin may not advertise its own."""

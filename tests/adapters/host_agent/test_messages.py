@@ -73,6 +73,22 @@ def test_sender_may_exit_right_after_the_send(host, ending):
     assert receiver("hear()") == ["bye"]
 
 
+@pytest.mark.parametrize("embedded", [False, pytest.param(True, marks=long)])
+def test_command_hands_over_its_work_queue_before_it_exits(host, embedded):
+    receiver, command = start(host), start(host, **({"embedded": True} if embedded else {}))
+    receiver.send("hear(50, 'jobs')")
+    command("[run(layer.send('jobs', {'value': n})) for n in range(50)]")
+    command.stop()
+    assert receiver.receive() == [*range(50)]
+
+
+@long
+def test_worker_with_a_new_directory_sends_without_a_second_agent(host):
+    first, guest = start(host, data_dir="first"), start(host, data_dir="second")
+    assert_all_hear_each_other(first, guest)
+    assert len(host.agents()) == 1
+
+
 @pytest.mark.parametrize(
     "event",
     ["new version", pytest.param("SIGTERM", marks=long), pytest.param("service", marks=long)],
