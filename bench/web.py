@@ -7,7 +7,7 @@ described in docs/explanation/benchmarks.md.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from importlib.util import find_spec
 from itertools import cycle
@@ -102,16 +102,26 @@ METRICS: list[tuple[str, str, Callable[[Client], float]]] = [
 ]
 
 
-def measure(progress: Progress) -> Iterator[Measurement]:
+def start_sites(
+    stack: ExitStack, names: Iterable[str], workers: int, progress: Progress
+) -> dict[str, Servers]:
+    """Start the `SETUPS` with `names` whose software is installed. `stack` stops them."""
     if missing := [name for name in ("django", "gunicorn", "limits") if not find_spec(name)]:
         progress(f"skipped; try: pip install {' '.join(missing)}")
-        return
+        return {}
+    sites = {}
+    for name in names:
+        if SETUPS[name].storage != "redis" or (which("redis-server") and find_spec("redis")):
+            progress(f"starting {workers} workers with {SESSIONS:,} sessions: {name}")
+            sites[name] = Servers(stack, SETUPS[name], workers, SESSIONS)
+    return sites
+
+
+def measure(progress: Progress) -> Iterator[Measurement]:
     with ExitStack() as stack:
-        clients = {}
-        for name, setup in SETUPS.items():
-            if setup.storage != "redis" or (which("redis-server") and find_spec("redis")):
-                progress(f"starting {WORKERS} workers with {SESSIONS:,} sessions: {name}")
-                clients[name] = Client(Servers(stack, setup, WORKERS, SESSIONS))
+        if not (sites := start_sites(stack, SETUPS, WORKERS, progress)):
+            return
+        clients = {name: Client(servers) for name, servers in sites.items()}
         for client in clients.values():
             client.read_all_sessions()
         for metric, unit, sample in METRICS:

@@ -55,8 +55,11 @@ class Host:
 
     def processes(self) -> list[Any]:
         servers = [self._server, *self._server.children()] if self._server.poll() is None else []
+        return servers + self.agents()
+
+    def agents(self) -> list[Any]:
         # The agent is detached, but its command line has the unique name of the application.
-        return servers + [
+        return [
             process
             for process in psutil.process_iter(["cmdline"])
             if self._application in (process.info["cmdline"] or ())
@@ -136,6 +139,11 @@ class Servers:
             times = process.cpu_times()
             total += cpu_seconds(process.pid) + times.children_user + times.children_system
         return total
+
+    def storage_cpu_seconds(self) -> float:
+        """Return the CPU time of the agents or the Redis server so far."""
+        agents = [agent for host in self.hosts for agent in host.agents()]
+        return sum(cpu_seconds(process.pid) for process in self._redis_processes + agents)
 
     def pss_mib(self) -> float:
         return sum(memory_mib(process.pid, "Pss:") for process in self._processes())

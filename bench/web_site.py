@@ -1,4 +1,4 @@
-"""The Django site of `coterie bench web`, which gunicorn loads in each worker."""
+"""The Django site of the topics `web` and `operations`, which gunicorn loads in each worker."""
 
 from __future__ import annotations
 
@@ -17,6 +17,48 @@ from django.http import HttpResponse
 from django.urls import path
 
 urlpatterns: list[object] = []
+
+
+class Calls:
+    """The calls of `coterie bench operations`. Each returns whether its result is as expected."""
+
+    def __init__(self, session: Any, limiter: Any) -> None:
+        self._key, self._page = token_hex(8), token_hex(1000)
+        self._limiter, self._limit = limiter, limits.RateLimitItemPerMinute(10**6)
+        self._session_class, self._session = type(session), session
+
+    def prepare(self, name: str) -> Callable[[], bool]:
+        """Store the data that the call `name` needs, and return the call."""
+        if name == "cache_hit":
+            self.cache_set()
+        elif name.startswith("session"):
+            self._session.update({"saves": 0, "token": token_hex(160)})
+            self._session.save()
+        call: Callable[[], bool] = getattr(self, name)
+        return call
+
+    def cache_hit(self) -> bool:
+        return bool(cache.get(self._key) == self._page)
+
+    def cache_miss(self) -> bool:
+        return cache.get(self._key) is None
+
+    def cache_set(self) -> bool:
+        cache.set(self._key, self._page, 3600)
+        return True
+
+    def session_load(self) -> bool:
+        return "token" in self._session_class(self._session.session_key)
+
+    def session_save(self) -> bool:
+        session = self._session_class(self._session.session_key)
+        session["saves"] += 1
+        session.save()
+        self._session["saves"] += 1
+        return bool(session["saves"] == self._session["saves"])
+
+    def limiter_hit(self) -> bool:
+        return bool(self._limiter.hit(self._limit, self._key))
 
 
 class Views:
@@ -50,6 +92,9 @@ class Views:
         return int(session.exists(f"{number:032}"))
 
     def respond(self, request: Any, view: str, number: int) -> Any:
+        if hasattr(Calls, view):
+            call = Calls(type(request.session)(), self._limiter).prepare(view)
+            return HttpResponse(str(sum(call() for _ in range(number))))
         return HttpResponse(str(getattr(self, view)(request.session, number)))
 
 

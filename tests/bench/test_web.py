@@ -1,11 +1,11 @@
-"""`coterie bench web` measures every storage, checks the responses and stops its processes."""
+"""The topics `web` and `operations` check the site's responses, and stop its processes."""
 
 from types import SimpleNamespace
 
 import psutil
 import pytest
 
-from coterie.bench import web, web_servers
+from coterie.bench import operations, web, web_servers
 from tests.marks import linux_only
 
 
@@ -28,6 +28,26 @@ def test_web_topic_compares_every_storage_with_redis(monkeypatch):
     assert len(counted) == 12 + 6 + 4 + 1
     running = {each.pid for each in psutil.process_iter(["cmdline"]) if each.info["cmdline"]}
     assert running.isdisjoint(counted)
+
+
+@linux_only
+@pytest.mark.long
+@pytest.mark.needs("redis-server")
+def test_operations_topic_compares_every_call_with_redis(monkeypatch):
+    for name, size in {"SESSIONS": 20, "ROUNDS": 1}.items():
+        monkeypatch.setattr(web, name, size)
+    for name, size in {"CLIENTS": 2, "CALLS": 20, "SETTLE_SECONDS": 0}.items():
+        monkeypatch.setattr(operations, name, size)
+    rows = [*operations.measure(lambda _: None)]
+    assert [row.unit for row in rows] == ["µs", "1/s"] * len(operations.OPERATIONS)
+    assert all(row.value > 0 and row.comparisons[0].ratio > 0 for row in rows)
+
+
+def test_failed_call_ends_the_run():
+    host = SimpleNamespace(get=lambda _, count: web_servers.Response(count - 1, ""))
+    servers = SimpleNamespace(hosts=[host], cpu_seconds=float, storage_cpu_seconds=float)
+    with pytest.raises(RuntimeError, match="only 3199 of 3200 cache_hit calls"):
+        operations.run_round(servers, "cache_hit", 2)
 
 
 @pytest.mark.parametrize("view", ["save", "limit"])
