@@ -22,6 +22,7 @@ from coterie.adapters.host_agent.client import AgentClient, ask, connect_to_agen
 from coterie.adapters.host_agent.connections import SilenceError
 from coterie.adapters.host_agent.launch import REPORT_PREFIX, Launch
 from coterie.adapters.host_agent.protocol import RETIRE, encode_error
+from coterie.node.concurrency.gc_pauses import SurvivorFreezer
 from coterie.node.errors import StartError
 from coterie.node.logs.events import log_event
 from coterie.node.unix import resource
@@ -29,6 +30,9 @@ from coterie.node.unix import resource
 log = logging.getLogger("coterie")
 
 TAKEOVER_POLL_SECONDS = 0.1
+
+SWITCH_INTERVAL_SECONDS = 0.001
+"""How long a busy thread keeps the GIL. A request waits this long after each system call."""
 
 
 def main(fields: Sequence[Any], is_successor: bool, snapshot_descriptor: int | None = None) -> None:
@@ -54,7 +58,7 @@ def main(fields: Sequence[Any], is_successor: bool, snapshot_descriptor: int | N
     if has_started:
         if not is_successor:
             agent.try_to_start_node(OTHER_USER_SECONDS)
-        agent.run()
+        _run(agent)
 
 
 def _start_successor(agent: Agent, snapshot_descriptor: int | None) -> None:
@@ -87,6 +91,13 @@ def serve(client: AgentClient, on_started: Callable[[], None]) -> None:
         files.remove(agent.paths_of(files.SERVICE))
         raise
     on_started()
+    _run(agent)
+
+
+def _run(agent: Agent) -> None:
+    """Run `agent`, with interpreter settings that keep long operations from delaying requests."""
+    sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
+    SurvivorFreezer().install()
     agent.run()
 
 

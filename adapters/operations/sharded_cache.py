@@ -16,12 +16,15 @@ from __future__ import annotations
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import partial
+from heapq import merge
+from itertools import islice
 from typing import Any
 
 from coterie.adapters.shared_node import started_node, wait_during_start
 from coterie.crdt.core.expiry import clamp_ttl
 from coterie.gossip.sharding.operations import Operation
 from coterie.node import BlockingNode, internal_api
+from coterie.node.coordination.replicated_cache import KEYS_PER_SLICE
 from coterie.node.coordination.sharded import MAX_ENCODED_KEY_BYTES, Key
 from coterie.node.errors import CopiesUnreachable
 from coterie.node.initial_data import InitialDataMissing, retry_while_starting
@@ -101,7 +104,9 @@ class ShardedCache:
     def keys(self, pattern: str) -> list[str]:
         """Return the keys that match the `fnmatch` pattern `pattern`."""
         keys = (key for key, _ in self._map.items())
-        return sorted(key for key in keys if isinstance(key, str) and fnmatchcase(key, pattern))
+        matches = (key for key in keys if isinstance(key, str) and fnmatchcase(key, pattern))
+        # A single `sorted` would hold the GIL until it has sorted all keys.
+        return [*merge(*iter(lambda: sorted(islice(matches, KEYS_PER_SLICE)), []))]
 
     def _apply(
         self, operation: str, key: str, value: Any, ttl: float | None = None, expected: Any = None

@@ -66,8 +66,11 @@ T = TypeVar("T", bound=Replicated)
 MAX_CONTEXT_WIDTH = 8
 """Maximum number of inactive replicas outside the baseline. They add about 150 bytes a message."""
 
-DROP_SLICE_LEAVES = 1000
-"""Number of leaves removed per slice when a large value is dropped. Takes about 20 ms."""
+MAX_ATOMIC_DROP_LEAVES = 1000
+"""A value with at most this many leaves is dropped in one change. Takes up to 30 ms."""
+
+DROP_SLICE_LEAVES = 200
+"""Number of leaves removed per slice of a larger value. A request may wait for several slices."""
 
 MAX_EXTRA_STALE_KEYS = 4096
 """By how much the backlog of an index may exceed the number of keys in the store."""
@@ -325,9 +328,10 @@ class Store(TrackingKernel):
         return bool(existing)
 
     def drop_slice(self, name: str) -> bool:
-        """Remove `DROP_SLICE_LEAVES` leaves under `name` if it has more. Return whether it did."""
-        keys = list(islice(self.keys(encode_component(encode_key(name))), DROP_SLICE_LEAVES + 1))
-        return len(keys) > DROP_SLICE_LEAVES and self.remove(keys[:-1])
+        """Remove a slice of `name` unless one change can drop it. Return whether it did."""
+        leaves = self.keys(encode_component(encode_key(name)))
+        keys = list(islice(leaves, MAX_ATOMIC_DROP_LEAVES + 1))
+        return len(keys) > MAX_ATOMIC_DROP_LEAVES and self.remove(keys[:DROP_SLICE_LEAVES])
 
     @contextmanager
     def unlimited(self) -> Iterator[None]:

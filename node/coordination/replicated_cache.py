@@ -16,18 +16,21 @@ conflict, and a `put` discards them by choosing a new token.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from fnmatch import translate
 from functools import cached_property
+from itertools import islice
 from secrets import token_bytes
 from typing import Any
 from weakref import WeakValueDictionary
 
 import trio
 
-from coterie.crdt import CausalContext, LWWMap, Store
+from coterie.crdt import CausalContext, Store
 from coterie.crdt.core.errors import StoreFull
 from coterie.crdt.core.expiry import MAX_TTL_SECONDS, clamp_ttl, ttl_nanoseconds
+from coterie.crdt.core.keys import after_prefix
 from coterie.crdt.core.mutation_lock import REJECT_IF_REENTRANT, mutator
 from coterie.crdt.core.values import normalise
 from coterie.crdt.store.cache_entries import TOKEN_BYTES, TOTALS_SUFFIX, CacheEntries
@@ -44,6 +47,9 @@ MAX_EVICTIONS = 50
 
 DEFAULT_CULL, MAX_DEFAULT_EVICTIONS = 3, 10
 """A lower maximum for the default of `cull`. Losing a third of a small cache would cost hits."""
+
+KEYS_PER_SLICE = 1000
+"""How many keys `keys` examines before it releases the lock. This takes a few milliseconds."""
 
 ENTRY_OVERHEAD_BYTES = 24
 """The most that the encoding adds to the size of an ASCII key and a value."""
@@ -80,7 +86,8 @@ class ReplicatedCache:
         self._node = node
         self._runtime = runtime_of(node)
         self._lock = self._runtime.lock
-        self._values: LWWMap = node.map(name)
+        # This raises if the name has another type.
+        node.map(name)
         self._store: Store = self._runtime.unlocked_peer().store
         self._entries = CacheEntries(self._store, name)
         self._name = name
@@ -118,9 +125,23 @@ class ReplicatedCache:
     def keys(self, pattern: str) -> list[str]:
         """Return the keys that match the `fnmatch` pattern `pattern`."""
         matches = re.compile(translate(pattern)).match
-        keys = [key for key in self._values if isinstance(key, str) and matches(key)]
-        # The map also lists a key whose only live write has lost against a concurrent write.
-        return [key for key in keys if self.ttl(key) != 0]
+        start = self._entries.leaf_key("")
+        leaves = self._store.key_index.walk(start, after_prefix(start))
+        keys: list[str] = []
+        while self._add_matching_keys(keys, leaves, matches) == KEYS_PER_SLICE:
+            self._lock.yield_to_callers()
+        return keys
+
+    @reads
+    def _add_matching_keys(
+        self, keys: list[str], leaves: Iterator[bytes], matches: Callable[[str], object]
+    ) -> int:
+        """Append the matches in the next slice of `leaves` to `keys`. Return the slice's size."""
+        prefix_length = len(self._entries.leaf_key(""))
+        names = [leaf[prefix_length:].decode() for leaf in islice(leaves, KEYS_PER_SLICE)]
+        # The index also lists a key whose only live write has lost against a concurrent write.
+        keys += filter(self._has, filter(matches, names))
+        return len(names)
 
     # These methods also predict the result of a call that a signal handler makes while the node is
     # locked, and that therefore has to be deferred.

@@ -24,7 +24,7 @@ import trio
 
 from coterie.crdt import CausalContext
 from coterie.crdt.maintenance.erasure import delete_map_key, write_barrier
-from coterie.crdt.store.store import DROP_SLICE_LEAVES
+from coterie.crdt.store.store import MAX_ATOMIC_DROP_LEAVES
 from coterie.gossip.lifecycle.seed_wait import SEED_WAIT_NS
 from coterie.gossip.roster import Process
 from coterie.gossip.wire.user_messages import MAX_TIMEOUT_MS
@@ -193,8 +193,8 @@ async def _remove_from_store(node: NodeContext, target: ErasureTarget) -> bool:
 
 
 async def _remove_keys(node: NodeContext, keys: list[bytes]) -> None:
-    for start in range(0, len(keys), DROP_SLICE_LEAVES):
-        node.apply(node.active_peer().store.remove, keys[start : start + DROP_SLICE_LEAVES])
+    for start in range(0, len(keys), MAX_ATOMIC_DROP_LEAVES):
+        node.apply(node.active_peer().store.remove, keys[start : start + MAX_ATOMIC_DROP_LEAVES])
         await trio.lowlevel.checkpoint()
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from coterie import AsyncioNode, BlockingNode, Config
 from coterie.crdt import OverLimit
-from coterie.crdt.store.store import DROP_SLICE_LEAVES
+from coterie.crdt.store.store import DROP_SLICE_LEAVES, MAX_ATOMIC_DROP_LEAVES
 from coterie.node import ConfigError
 from coterie.node.data.subscriptions import EntryPut, Snapshot
 from coterie.node.storage.checksum import CHECKSUM_KEY
@@ -320,7 +320,8 @@ def test_large_value_is_dropped_in_slices(two):
     store.remove = lambda keys: steps.append(len(keys)) or remove(keys)
     a.drop("m")
     assert sum(steps) == 2500
-    assert max(steps) <= DROP_SLICE_LEAVES
+    assert max(steps[:-1]) <= DROP_SLICE_LEAVES
+    assert steps[-1] <= MAX_ATOMIC_DROP_LEAVES
     a.counter("m").increment()
     a.sync(acks=2, timeout=20)
     assert b.names() == {"m": "counter"}
