@@ -22,6 +22,15 @@ def start() -> None:
         started_node()
 
 
+def peek(name: str, key: str) -> Any:
+    """Return the stored value of `key` in the map `name` if an agent's shared memory has it.
+
+    This never blocks. The result None means that only an operation can tell.
+    """
+    agent = given_agent()
+    return None if agent is None else agent.peek(name, key)
+
+
 def run(operation: str, *arguments: Any, may_retry: bool = True) -> Any:
     """Run `operation` with `arguments`, which must be plain data, and return the result.
 

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator
 
 from starsessions import SessionStore, generate_session_id
 
-from coterie.adapters.dispatch import run_async
+from coterie.adapters.dispatch import peek, run_async
 from coterie.adapters.shared_node import given_agent
 
 SESSIONS = "starsessions"
@@ -37,7 +37,7 @@ class CoterieStore(SessionStore):
         Raises:
             NodeError: The session was not found, and the starting node may still receive it.
         """
-        data = await run_async("sessions.find", SESSIONS, session_id)
+        data = peek(SESSIONS, session_id) or await run_async("sessions.find", SESSIONS, session_id)
         return data if type(data) is bytes else b""
 
     async def write(self, session_id: str, data: bytes, lifetime: int, ttl: int) -> str:

@@ -84,6 +84,9 @@ class CacheTracker:
         self._reports = ReadReports(node, self._on_remote_read)
         self.pending_bytes = 0
         """The size of the evicted entries of sharded caches whose delete is still in progress."""
+        self._on_followed_change: Callable[[bytes], None] = lambda _: None
+        self.collect_reads: Callable[[], None] = lambda: None
+        """Records the reads that have bypassed the node. Call this before choosing victims."""
         self._track(CACHE_PREFIXES)
         for key in self._declarations:
             self._on_declared(key)
@@ -108,7 +111,7 @@ class CacheTracker:
             ]
             for key, writes in sorted(leaves, key=lambda leaf: leaf[1][0][STAMP]):
                 cache.update(key, writes)
-        elif not prefix.startswith(self._store.tracked_prefixes):
+        elif not prefix.startswith(CACHE_PREFIXES):
             self._track((prefix,))
         return cache
 
@@ -120,8 +123,27 @@ class CacheTracker:
         for key in sorted(keys, key=lambda key: entries[key][0][STAMP]):
             self._on_change(key)
 
+    def follow(
+        self,
+        prefixes: tuple[bytes, ...],
+        on_change: Callable[[bytes], None],
+        report_reads: Callable[[], None],
+    ) -> None:
+        """Support the one copy of stored values from which other processes read.
+
+        Args:
+            prefixes: The prefixes of further keys to follow, besides the keys of the caches.
+            on_change: Called with each followed key that changes, under the node's lock.
+            report_reads: Passes the latest reads of the copy to `record_reads`.
+        """
+        self._store.track(prefixes, self._on_change)
+        self._on_followed_change, self.collect_reads = on_change, report_reads
+
     def _on_change(self, key: bytes) -> None:
+        self._on_followed_change(key)
         if (cache := self._by_prefix.get(_section_of(key))) is None:
+            if not key.startswith(CACHE_PREFIXES):
+                return
             name, kind, prefix = parse_key(key)
             if kind is not LWWMap:
                 return
@@ -195,6 +217,7 @@ class CacheTracker:
 
     def statistics(self) -> list[CacheStatistics]:
         """Return the statistics of all caches, sorted by name."""
+        self.collect_reads()
         for name in self._peer.shard_names.matching(""):
             if is_unpickled(name, b""):
                 self.open(name, is_sharded=True)
@@ -221,6 +244,7 @@ class CacheTracker:
         The largest cache goes first. In a batch, whose rollback would undo an eviction, the result
         only tells what the end of the batch can free.
         """
+        self.collect_reads()
         freed = 0
         for cache in sorted(self._caches.values(), key=attrgetter("bytes"), reverse=True):
             protection = Protection.ALL if self._store.frozen else self._protection_of(cache)
@@ -234,6 +258,7 @@ class CacheTracker:
 
     def shrink(self, cache: CacheUsage, size: int, spared: Collection[bytes] = ()) -> int:
         """Evict like `free`, but from `cache` alone, and as a last resort also its sessions."""
+        self.collect_reads()
         before = cache.bytes
         for protection in (self._protection_of(cache), None):
             missing = size - (before - cache.bytes)

@@ -27,6 +27,7 @@ In the agent:
 * `server.py` runs the workers' operations, in the threads of `acceptor.py`.
 * `relay.py` streams the messages of Channels and Socket.IO to the workers.
 
-In both: `protocol.py` defines the messages, `files.py` the sockets and locks, and `inheritance.py`
-reads the state of a process.
+In both: `protocol.py` defines the messages, `files.py` the sockets and locks, and
+`shared_memory.py` the memory from which workers read. `inheritance.py` reads the state of a
+process.
 """

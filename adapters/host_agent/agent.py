@@ -32,7 +32,9 @@ from coterie.adapters.host_agent.lifetime import Lifetime
 from coterie.adapters.host_agent.protocol import DESCRIBE, FLUSH, RETIRE, Channel, monotonic
 from coterie.adapters.host_agent.server import Server, WarningQueue
 from coterie.adapters.host_agent.settings import VERSION, digests_of, embedded_config
+from coterie.adapters.host_agent.shared_memory import LEASE_SECONDS, MemoryWriter
 from coterie.adapters.operations import limits
+from coterie.adapters.operations.mirror import Mirror
 from coterie.adapters.shared_node import shared_node, use
 from coterie.node import BlockingNode, Config, NodeError, StartError, internal_api
 from coterie.node.local_group.runtime_dirs import directory_name
@@ -108,6 +110,10 @@ class Agent:
         """When to try again with each fingerprint whose agent has failed to start."""
         self._warnings = WarningQueue()
         log.addHandler(self._warnings)
+        self._memory: MemoryWriter | None = None
+        # Without shared memory, the socket serves all reads.
+        with suppress(OSError):
+            self._memory = MemoryWriter()
 
     # Starting.
 
@@ -216,6 +222,9 @@ class Agent:
         self._node, self._has_run, self._must_renew_files = node, True, True
         # A predecessor's data counts like a call.
         self._server.has_served |= snapshot is not None or bool(merged)
+        if self._memory is not None:
+            Mirror.current = Mirror(node, self._memory)
+            self._renew_lease()
         self._server.resume()
 
     def try_to_start_node(self, wait_seconds: float = 0) -> None:
@@ -250,6 +259,11 @@ class Agent:
     def has_its_database(self) -> bool:
         """Return False if the node's database has been deleted or replaced."""
         return self._database is None or files.identity_of(self._database[0]) == self._database[1]
+
+    def share_memory(self, sock: socket.socket) -> None:
+        """Pass the shared memory to a worker that has just been admitted."""
+        if self._memory is not None:
+            self._memory.share(sock)
 
     def run_command(self, command: str) -> Any:
         """Return the result of a command of `protocol.py`."""
@@ -325,7 +339,15 @@ class Agent:
                 # This agent stays for now, so it also serves the workers with other fingerprints.
                 for fingerprint in server.admit(announced & workers):
                     self._warn_of_other_settings(server.launches[fingerprint])
+                self._renew_lease()
                 server.has_news.wait(CHECK_INTERVAL_SECONDS)
+
+    def _renew_lease(self) -> None:
+        if Mirror.current is not None:
+            # Warnings travel with responses, so they need a worker that makes a call.
+            may_read = self.is_running and self._displaced_at is None and self._warnings.is_empty
+            with suppress(NodeError):
+                Mirror.current.renew_lease(LEASE_SECONDS if may_read else 0)
 
     def _check_node(self, workers: set[str]) -> bool:
         """Look after the node and its data. Return False if a new process must take over."""
@@ -532,6 +554,8 @@ class Agent:
             log.error("cannot leave the data for the next agent: %s", error, extra=event)
 
     def _stop_node(self) -> None:
+        if Mirror.current is not None:
+            Mirror.current.close()
         # A node that has failed has logged its error.
         with suppress(NodeError):
             if self._node is not None:

@@ -46,6 +46,7 @@ from coterie.adapters.host_agent.protocol import (
     monotonic,
 )
 from coterie.adapters.host_agent.settings import embedded_config
+from coterie.adapters.host_agent.shared_memory import open_reader
 from coterie.node.configuration.config import Config
 from coterie.node.errors import ConfigError, NodeError, StartError, TransientConfigError
 from coterie.node.initial_data import may_block
@@ -173,6 +174,11 @@ class AgentClient:
 
     # Calls.
 
+    def peek(self, name: str, key: str) -> Any:
+        """Return the value of `key` in the map `name`, or None unless shared memory has it."""
+        self._drop_unfit_connections("", ())
+        return self.connections.peek(name, key)
+
     def call(self, operation: str, arguments: Sequence[Any], *, may_retry: bool) -> Any:
         """Run `operation` in the agent, and return its result or raise its error.
 
@@ -235,6 +241,7 @@ class AgentClient:
         with self._connecting():
             channel = self._find_agent(operation, arguments)
         if channel is not None:
+            channel.on_descriptors = open_reader
             try:
                 response = await exchange_async(
                     channel, encode(self.launch), self.connections.ticks
@@ -261,7 +268,7 @@ class AgentClient:
     def _accept(self, channel: Channel, response: list[Any]) -> Channel:
         """Return `channel`, unless the agent has responded to the `Launch` record with an error."""
         unwrap(response)
-        self._has_connected = True
+        self._has_connected, channel.on_descriptors = True, None
         return channel
 
     def _wait_for_agent(self, operation: str, arguments: Sequence[Any], deadline: float) -> Channel:
@@ -269,6 +276,7 @@ class AgentClient:
         silent_seconds = waited_seconds = 0.0
         while waited_seconds < START_TIMEOUT_SECONDS and monotonic() < deadline:
             if channel := self._find_agent(operation, arguments) or self._find_old_agent(ticks):
+                channel.on_descriptors = open_reader
                 try:
                     response = exchange(channel, encode(self.launch), ticks, deadline)
                 except BaseException as error:  # noqa: BLE001

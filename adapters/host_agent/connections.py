@@ -22,13 +22,13 @@ from typing import Any
 from coterie.adapters import event_loops
 from coterie.adapters.host_agent.launch import enabled_log
 from coterie.adapters.host_agent.protocol import (
-    RECEIVE_BYTES,
     SEND_FLAGS,
     Channel,
     Status,
     decode_error,
     monotonic,
 )
+from coterie.adapters.host_agent.shared_memory import MemoryReader
 from coterie.node.errors import CallTimeout, NodeError
 from coterie.node.logs.events import log_event
 
@@ -79,13 +79,21 @@ class Connections:
         """Close the idle connections, and forget the calls of the parent process."""
         self._pid = os.getpid()
         self._idle: list[Channel] = []
+        self._memory: MemoryReader | None = None
+        """The shared memory of the agent that has responded to the latest call."""
         self._calls: set[Turn] = set()
         self._waiters: deque[Turn] = deque()
         self._of_thread = threading.local()
 
     def drop_idle(self) -> None:
         """Close the idle connections, and keep the others from becoming idle."""
-        self._idle = []
+        self._idle, self._memory = [], None
+
+    def peek(self, name: str, key: str) -> Any:
+        """Return the value of `key` in the map `name`, or None unless shared memory has it."""
+        self._notice_fork()
+        memory = self._memory
+        return memory.get(name, key) if memory is not None and isinstance(key, str) else None
 
     @property
     def ticks(self) -> int:
@@ -149,6 +157,7 @@ class Connections:
         if not isinstance(error, ConnectionError):
             raise error
         self._idle.clear()
+        self._memory = None
         if not may_retry and not isinstance(error, NotAppliedError):
             raise self._exited_error() from None
 
@@ -171,6 +180,8 @@ class Connections:
         self._timeouts = 0
         if len(idle) < MAX_CONNECTIONS:
             idle.append(channel)
+        if idle is self._idle:
+            self._memory = channel.memory
         return unwrap(response)
 
     def _notice_fork(self) -> None:
@@ -261,7 +272,7 @@ async def exchange_async(channel: Channel, request: bytes, ticks: int) -> list[A
             if unsent:
                 unsent = _send(channel, unsent)
             else:
-                channel.feed(channel.sock.recv(RECEIVE_BYTES))
+                channel.feed(channel.read())
             silent_ticks = 0
         except BlockingIOError:
             silent_ticks += 1

@@ -3,7 +3,8 @@
 A message is a 4-byte length followed by msgpack. A worker first sends its `Launch` record, and then
 `[operation, arguments]` for each call. The agent responds to each message with
 `[status, value, warnings]`. A worker that has no call to make yet sends `[launch]` and disconnects.
-Adjacent releases must understand each other's messages.
+Adjacent releases must understand each other's messages. Before it responds to a `Launch` record,
+the agent passes the descriptors of its shared memory (`shared_memory.py`).
 
 The first message can also be `[command, []]`, with one of the commands below. An agent of 0.6.0
 then closes the connection.
@@ -11,10 +12,13 @@ then closes the connection.
 
 from __future__ import annotations
 
+import os
 import pickle
 import socket
 import struct
 import time
+from array import array
+from collections.abc import Callable
 from contextlib import suppress
 from enum import IntEnum
 from io import BytesIO
@@ -28,6 +32,9 @@ from coterie.node.errors import NodeError
 LENGTH = struct.Struct(">I")
 
 RECEIVE_BYTES = 65536
+
+CONTROL_BYTES = 64
+"""Enough space to receive a few descriptors."""
 
 BIG_INTEGER_CODE = 0
 """The msgpack extension for an integer of more than 64 bits, which is written in hexadecimal."""
@@ -98,6 +105,10 @@ class Channel:
         self.thread = get_native_id()
         """The thread that has created the channel."""
         self._buffer = bytearray()
+        self.on_descriptors: Callable[[list[int]], Any] | None = None
+        """If set, receives the descriptors that the peer passes. They are closed afterward."""
+        self.memory: Any = None
+        """The result of `on_descriptors`: a worker's reader of the agent's shared memory."""
 
     def __del__(self) -> None:
         with suppress(OSError):
@@ -106,8 +117,26 @@ class Channel:
     def receive(self) -> list[Any]:
         """Block until a message has arrived, and return it."""
         while (message := self.take_message()) is None:
-            self.feed(self.sock.recv(RECEIVE_BYTES))
+            self.feed(self.read())
         return message
+
+    def read(self) -> bytes:
+        """Return the result of one `recv`."""
+        if self.on_descriptors is None:
+            return self.sock.recv(RECEIVE_BYTES)
+        # The sockets of eventlet wait only in `recv`.
+        self.sock.recv(1, socket.MSG_PEEK)
+        descriptors, flags = array("i"), getattr(socket, "MSG_CMSG_CLOEXEC", 0)
+        data, controls, *_ = self.sock.recvmsg(RECEIVE_BYTES, CONTROL_BYTES, flags)
+        try:
+            for level, kind, content in controls:
+                if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
+                    descriptors.frombytes(content)
+                    self.memory = self.on_descriptors([*descriptors])
+        finally:
+            for descriptor in descriptors:
+                os.close(descriptor)
+        return data
 
     def feed(self, data: bytes) -> None:
         """Buffer the result of `recv`, or raise `ConnectionError` at the end of the stream."""

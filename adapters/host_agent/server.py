@@ -56,6 +56,11 @@ class WarningQueue(logging.Handler):
         """Queue the level, the text, the event name and the fields of `record`."""
         self._warnings.append((record.levelno, self.format(record), *event_of(record)))
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether no warning is queued."""
+        return not self._warnings
+
     def take(self) -> list[tuple[Any, ...]]:
         """Remove and return the queued warnings. Any thread may call this."""
         taken = []
@@ -74,6 +79,9 @@ class Owner(Protocol):
 
     def has_its_database(self) -> bool:
         """Return False if the node's database has been deleted or replaced."""
+
+    def share_memory(self, sock: socket.socket) -> None:
+        """Pass the shared memory to a worker that has just been admitted."""
 
     def run_command(self, command: str) -> Any:
         """Return the result of a command of `protocol.py`."""
@@ -223,6 +231,8 @@ class Server:
         return not isinstance(request, Launch) or self._owner.has_its_database()
 
     def _execute(self, connection: Connection, request: Launch | list[Any]) -> None:
+        if isinstance(request, Launch):
+            self._owner.share_memory(connection.sock)
         if not isinstance(request, Launch) and request[0] == SUBSCRIBE:
             self.has_served = True
             self.relay.subscribe(connection, *request[1])

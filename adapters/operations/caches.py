@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from coterie.adapters.operations.mirror import Mirror
 from coterie.adapters.operations.sharded_cache import ShardedCache
 from coterie.adapters.shared_node import find_entry, replicated_writes, started_node
 from coterie.node import internal_api
@@ -83,6 +84,9 @@ def _run(
         keys = [call[1] for call, value in zip(calls, results, strict=True) if value is not None]
         misses = len(calls) - len(keys)
         internal_api.record_cache_reads(node, name, keys, len(keys), misses, is_sharded=is_sharded)
+    if (mirror := Mirror.current) and calls and calls[-1][0] in ("get", "find") and not is_sharded:
+        found = (call[1] for call, value in zip(calls, results, strict=True) if value is not None)
+        mirror.publish_cached(name, found)
     return results
 
 

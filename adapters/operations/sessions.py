@@ -11,6 +11,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from coterie.adapters.operations.mirror import Mirror
 from coterie.adapters.shared_node import SharedNode, find_entry, replicated_writes, started_node
 from coterie.crdt.core.expiry import clamp_ttl
 from coterie.crdt.core.keys import encode_key
@@ -31,8 +32,20 @@ def find(name: str, key: str) -> Any:
         NodeError: The session was not found, and the starting node may still receive it.
     """
     node = started_node()
-    data = find_entry(partial(internal_api.call_locked, node, partial(_look_up, node, name, key)))
+    data = find_entry(partial(internal_api.call_locked, node, partial(_read, node, name, key)))
     return None if data is False else data
+
+
+def _read(node: SharedNode, name: str, key: str) -> Any:
+    """Return the result of `_look_up`, and publish the session in an agent's shared memory."""
+    data = _look_up(node, name, key)
+    _publish(name, key, data)
+    return data
+
+
+def _publish(name: str, key: str, data: Any) -> None:
+    if (mirror := Mirror.current) is not None:
+        mirror.publish_session(name, name + DELETED_SUFFIX, key, data)
 
 
 def _look_up(node: SharedNode, name: str, key: str) -> Any:
@@ -65,6 +78,7 @@ def save(name: str, key: str, data: str | bytes, ttl: float, must_exist: bool | 
         if is_deleted or (must_exist is not None and exists != must_exist):
             return False
         node.map(name).put(key, data, ttl=clamp_ttl(ttl))
+        _publish(name, key, data)
         return True
 
     if must_exist is not None:

@@ -392,6 +392,7 @@ class ReplicatedCache:
             culled = min(usage.entries // max(1, self._cull), most)
             # A cache that exceeds its size, for example after a partition, must shrink.
             count = min(max(usage.entries - self._size + 1, culled), MAX_EVICTIONS)
+            tracker.collect_reads()
             tracker.evict(usage, usage.oldest(None, spared, count))
         excess = usage.bytes + growth + ENTRY_OVERHEAD_BYTES - self._max_bytes
         if self._max_bytes and excess > 0:
