@@ -1,6 +1,6 @@
 """The memory in which an agent publishes values, so that its workers read them without a call.
 
-The agent passes two anonymous files over each new connection. Workers only read the first file:
+The agent passes two anonymous files over each new connection. Workers read from the first file:
 
     header   the end of the lease, and the offsets of the node's clock
     slots    a hash table without chaining; a slot has the place and the checksum of a record
@@ -207,9 +207,17 @@ class MemoryReader:
         # At the exit of the interpreter, the globals of this module may be gone.
         with suppress(Exception):
             if self._file >= 0 and identity_of(self._file) == self._identity:
-                os.close(self._file)
+                with open(self._file, "rb", 0):
+                    self._wipe_if_abandoned()
             elif self._file >= 0:
                 _orphaned_mappings.extend((self._memory, self._marks))
+
+    def _wipe_if_abandoned(self) -> None:
+        """Wipe the memory of a killed agent. Idle workers would keep it beyond an erasure."""
+        lock = FILE_LOCK.unpack(fcntl.fcntl(self._file, fcntl.F_GETLK, ANY_WRITE_LOCK))
+        if sys.platform == "linux" and lock[0] == fcntl.F_UNLCK:
+            with mmap.mmap(self._file, 0) as memory:
+                memory.madvise(mmap.MADV_REMOVE)
 
     def is_agent_alive(self) -> bool:
         """Return whether the agent still holds its lock."""

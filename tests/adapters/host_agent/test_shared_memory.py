@@ -158,7 +158,7 @@ def read_after_the_expiry(host, *bugs):
 def read_after_each_change(host, *bugs):
     edit_source(host, ENDLESS_LEASE, *bugs)
     worker = start(host)
-    worker("node = shared_node()\nnode.sync(acks='all')")
+    worker("node = shared_node()\nsync = lambda: node.sync(acks='all', timeout=60)\nsync()")
     for change, expected in {
         "cache().set('key', 2)": 2,
         "cache().incr('key')": 2,
@@ -166,17 +166,17 @@ def read_after_each_change(host, *bugs):
         "cache().touch('key', 0)": None,
         "cache().delete_pattern('k*')": None,
         "cache().clear()": None,
-        "node.map('django cache')[':1:key'] = [7, b'12345678']; node.sync(acks='all')": 7,
-        "node.drop('django cache'), node.sync(acks='all')": None,
+        "node.map('django cache')[':1:key'] = [7, b'12345678']; sync()": 7,
+        "node.drop('django cache'), sync()": None,
     }.items():
-        assert worker("cache().set('key', 1)\nnode.sync(acks='all')\nshare('key')") == 1
+        assert worker("cache().set('key', 1)\nsync()\nshare('key')") == 1
         assert worker(f"{change}\ncache().get('key')") == expected, change
     key = worker("key = log_in()\nkey")
     until(lambda: worker("user(key) and dispatch.peek('django sessions', key)"))
-    worker("node.map('django sessions (deleted)').put(key, None), node.sync(acks='all')\nNone")
+    worker("node.map('django sessions (deleted)').put(key, None), sync()\nNone")
     assert worker(f"user({key!r})") is None
-    worker("cache().set('key', 1), share('key'), node.sync(acks='all')\nNone")
-    worker("node.expire('django cache', 600), node.sync(acks='all')\nNone")
+    worker("cache().set('key', 1), share('key'), sync()\nNone")
+    worker("node.expire('django cache', 600), sync()\nNone")
     assert worker("peek('key'), cache().get('key'), peek('key')") == [None, 1, None]
 
 
@@ -274,6 +274,12 @@ def test_memory_is_private_and_erase_wipes_it(host):
     assert b"private value" in memory.read_bytes()
     worker("shared_node().erase('django cache', ':1:private-key')\nNone")
     assert b"private" not in memory.read_bytes()
+    # Nobody could erase the memory of a killed agent, so the first worker to notice wipes it.
+    worker("cache().set('private-key', 'private value'), share('private-key')")
+    with memory.open("rb") as file:
+        kill(host.agent)
+        worker("cache().get('private-key')")
+        assert b"private" not in file.read()
 
 
 @long
