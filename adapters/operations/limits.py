@@ -31,6 +31,9 @@ from coterie.node.coordination.rate_limiters import (
 RESETS = "limits resets"
 """Name of the reset counter. Its value prefixes every key, so an increment clears all limits."""
 
+MAX_CACHED_LIMITERS = 1024
+"""A sliding window needs a handle for each capacity that its previous window can leave."""
+
 
 def is_running() -> bool:
     """Return whether the node is running."""
@@ -39,17 +42,19 @@ def is_running() -> bool:
 
 def count(key: str, rate: int, seconds: int, hits: int) -> int:
     """Count `hits`, which may be 0, in the fixed window, and return the total of the cluster."""
-    limiter = _limiter(shared_node(), "fixed", rate, seconds)
+    node = shared_node()
+    limiter = _limiter(node, "fixed", rate, seconds)
     if hits:
-        return limiter.count(_limiter_key(key), hits)
-    current, _previous = limiter.counted(_limiter_key(key))
+        return limiter.count(_limiter_key(node, key), hits)
+    current, _previous = limiter.counted(_limiter_key(node, key))
     return current
 
 
 def window(kind: str, key: str, rate: int, seconds: int) -> tuple[int, int, float]:
     """Return the counts of the current and the previous window, and the time of the next reset."""
-    limiter = _limiter(shared_node(), kind, rate, seconds)
-    return *limiter.counted(_limiter_key(key)), limiter.reset_at()
+    node = shared_node()
+    limiter = _limiter(node, kind, rate, seconds)
+    return *limiter.counted(_limiter_key(node, key)), limiter.reset_at()
 
 
 def hit_sliding(key: str, rate: int, seconds: int, hits: int) -> bool:
@@ -57,21 +62,23 @@ def hit_sliding(key: str, rate: int, seconds: int, hits: int) -> bool:
 
     The previous window is weighted by how much of it still overlaps with the sliding window.
     """
-    current, previous, reset_at = window("sliding", key, rate, seconds)
-    overlap = max(0.0, reset_at - time.time())
+    node = shared_node()
+    limiter, key = _limiter(node, "sliding", rate, seconds), _limiter_key(node, key)
+    current, previous = limiter.counted(key)
+    overlap = max(0.0, limiter.reset_at() - time.time()) if previous else 0.0
     per = _clamp_window(seconds)
     capacity = min(MAX_RATE, rate - floor(previous * overlap / per))
     if not hits:
         return current <= capacity
     if capacity < hits:
         return False
-    limiter = shared_node().limiter("limits sliding", rate=capacity, per=per)
-    return internal_api.as_sliding(limiter).hit(_limiter_key(key), hits)
+    return internal_api.as_sliding(_limiter(node, "sliding", capacity, seconds)).hit(key, hits)
 
 
 def clear(kind: str, key: str, rate: int, seconds: int) -> None:
     """Reset the count for `key` on all members."""
-    _limiter(shared_node(), kind, rate, seconds).reset(_limiter_key(key))
+    node = shared_node()
+    _limiter(node, kind, rate, seconds).reset(_limiter_key(node, key))
 
 
 def reset() -> None:
@@ -123,14 +130,14 @@ def _clamp_window(seconds: int) -> int:
     return min(seconds, MAX_WINDOW_SECONDS)
 
 
-@lru_cache
+@lru_cache(MAX_CACHED_LIMITERS)
 def _limiter(node: SharedNode, kind: str, rate: int, seconds: int) -> Limiter:
     return node.limiter(f"limits {kind}", rate=_clamp_rate(rate), per=_clamp_window(seconds))
 
 
-def _limiter_key(key: str) -> str:
+def _limiter_key(node: SharedNode, key: str) -> str:
     """Return the limiter key for `key`, prefixed with the number of resets so far."""
-    return f"{_resets(shared_node()).value} {_shorten(key)}"
+    return f"{_resets(node).value} {_shorten(key)}"
 
 
 def _shorten(key: str) -> str:
