@@ -151,6 +151,7 @@ class EventRouter(PeerHooks):
         components.failure_notices.on_member_changed(name)
         components.replication.stability.on_member_changed(name)
         components.lanes.on_member_changed()
+        components.rate_counters.on_member_changed()
         components.rights.on_member_changed(name)
         if components.observer.is_active:
             components.work.add("observer")
