@@ -22,6 +22,7 @@ from math import floor
 from coterie.adapters.shared_node import SharedNode, given_node, shared_node
 from coterie.crdt import PNCounter
 from coterie.node import BlockingNode, Limiter, NodeError, internal_api
+from coterie.node.coordination.handles import runtime_of
 from coterie.node.coordination.rate_limiters import (
     MAX_LIMITER_KEY_BYTES,
     MAX_RATE,
@@ -119,6 +120,7 @@ def forget_handles() -> None:
     """Drop the cached handles, which would keep the data of a stopped node in memory."""
     _limiter.cache_clear()
     _resets.cache_clear()
+    _count_resets.cache_clear()
 
 
 def _clamp_rate(rate: int) -> int:
@@ -137,7 +139,14 @@ def _limiter(node: SharedNode, kind: str, rate: int, seconds: int) -> Limiter:
 
 def _limiter_key(node: SharedNode, key: str) -> str:
     """Return the limiter key for `key`, prefixed with the number of resets so far."""
-    return f"{_resets(node).value} {_shorten(key)}"
+    store = runtime_of(node).unlocked_peer().store
+    return f"{_count_resets(node, store.replica, store.version)} {_shorten(key)}"
+
+
+@lru_cache(1)
+def _count_resets(node: SharedNode, _replica: str, _version: int) -> int:
+    """Read the reset counter once per version of the store, because that costs as much as a hit."""
+    return _resets(node).value
 
 
 def _shorten(key: str) -> str:
