@@ -20,7 +20,7 @@ long = pytest.mark.long
 
 ENDLESS_LEASE = "LEASE_SECONDS = 1.0", "LEASE_SECONDS = 1000.0"
 """Shows that no result depends on the end of the lease."""
-TINY = [("SLOTS = 2**17", "SLOTS = 8"), ("RING_BYTES = 32 * 2**20", "RING_BYTES = 150_000")]
+TINY = [("SLOTS = 2**17", "SLOTS = 6"), ("RING_BYTES = 32 * 2**20", "RING_BYTES = 150_000")]
 """Makes keys collide, and the ring wrap around."""
 
 EDITOR = """
