@@ -19,7 +19,7 @@ from coterie.node.peer_clock import clock
 def backup_contents(node: NodeContext, *, sharded: bool) -> AsyncGenerator[bytes, None]:
     """Return a generator of the blocks of a backup file."""
     peer = node.active_peer()
-    node.lock.call(peer.rate_counters.publish_held)
+    node.apply(peer.rate_counters.publish_held)
     peer.store.set_callbacks(on_change=node.subscribers.watchers.notice)
     keys = _backup_keys(node)
     mac_key = keys[-1] if keys else b""
