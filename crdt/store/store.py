@@ -69,7 +69,7 @@ MAX_CONTEXT_WIDTH = 8
 MAX_ATOMIC_DROP_LEAVES = 1000
 """A value with at most this many leaves is dropped in one change. Takes up to 30 ms."""
 
-DROP_SLICE_LEAVES = 200
+DROP_SLICE_LEAVES = 100
 """Number of leaves removed per slice of a larger value. A request may wait for several slices."""
 
 MAX_EXTRA_STALE_KEYS = 4096
