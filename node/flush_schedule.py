@@ -57,6 +57,8 @@ class FlushSchedule:
         self._is_timer_running = False
         self.is_requested = False
         """Whether a change other than a write awaits a flush. The driver's flushes reset it."""
+        self.ignores_writes = False
+        """Set while `CallerCommits` applies writes, for which it arranges a later flush."""
         self.delayed_until = math.inf
         """When the delayed flush is due. Infinite while no flush is delayed."""
         self._interval_ends_at = -math.inf
@@ -67,8 +69,9 @@ class FlushSchedule:
 
     def on_write(self) -> None:
         """Request a wakeup for a local write, unless a timer will send it. Safe in any thread."""
-        if not self._lock.has_pending_changes and self._peer.needs_flush:
-            self._lock.has_pending_changes = True
+        lock = self._lock
+        if not lock.has_pending_changes and not self.ignores_writes and self._peer.needs_flush:
+            lock.has_pending_changes = True
 
     def request(self) -> None:
         """Request a wakeup for any other change to the peer. Safe in any thread."""

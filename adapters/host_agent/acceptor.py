@@ -1,8 +1,12 @@
-"""Accepts the workers' connections, and lends a thread to each connection that has a request.
+"""Accepts the workers' connections, and finds a thread for each request.
 
-Handing every request from one thread to another would double the cost of a read. A thread therefore
-stays with its connection for as long as requests follow each other closely. An idle connection goes
-back to the one thread that watches all sockets.
+Handing a request from one thread to another costs more than most requests do. The *leader*, the one
+thread that watches all sockets, therefore serves the quick requests itself. After each round of
+ready sockets, it makes one commit for all of them. A disk can hang, so a second thread stands by,
+and becomes the leader if it finds the first in a commit.
+
+A connection with any other request gets a thread of its own. That thread stays with the connection
+for as long as such requests follow each other closely, and then returns it to the leader.
 """
 
 from __future__ import annotations
@@ -19,11 +23,12 @@ from contextlib import suppress
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from selectors import EVENT_READ, DefaultSelector
-from threading import Lock, Thread, current_thread
-from typing import NamedTuple
+from threading import Event, Lock, Thread, current_thread
+from typing import Any, NamedTuple
 
 from coterie.adapters.host_agent import files
-from coterie.adapters.host_agent.protocol import Channel, monotonic
+from coterie.adapters.host_agent.commit_queue import CommitQueue
+from coterie.adapters.host_agent.protocol import RECEIVE_BYTES, Channel, monotonic
 from coterie.node.errors import StartError
 from coterie.node.logs.events import log_event
 
@@ -31,6 +36,9 @@ log = logging.getLogger("coterie")
 
 CHECK_INTERVAL_SECONDS = 0.5
 """The interval between the agent's checks, and how long a thread waits for another request."""
+
+TAKEOVER_SECONDS = 0.05
+"""The longest time for which a commit keeps the sockets unwatched."""
 
 MAX_THREADS = 96
 
@@ -59,6 +67,26 @@ class Connection(Channel):
             self.waiting_since = None
             self.sock.sendall(response)
 
+    def finish(self, response: bytes) -> None:
+        """Respond and release `executing`. Leave what the socket cannot take to a new thread."""
+        self._sending.acquire()
+        self.waiting_since, rest = None, memoryview(response)
+        with suppress(OSError):
+            rest = rest[self.sock.send(response, socket.MSG_DONTWAIT) :]
+        if rest:
+            # If the system allows no more threads, this thread has to wait for the worker.
+            with suppress(RuntimeError):
+                Thread(target=self._send_rest, args=[rest], daemon=True).start()
+                return
+        self._send_rest(rest)
+
+    def _send_rest(self, rest: memoryview) -> None:
+        if rest:
+            with suppress(OSError):
+                self.sock.sendall(rest)
+        self._sending.release()
+        self.executing.release()
+
     def begin_stream(self) -> None:
         """Leave all further writes to the caller. `notify` could split one of its messages."""
         self._sending.acquire()
@@ -79,6 +107,9 @@ class Connection(Channel):
             return False
 
 
+Handler = Callable[[Connection, list[Any]], bool]
+
+
 class Listener(NamedTuple):
     """A listening socket, and the identity of its file."""
 
@@ -90,12 +121,22 @@ class Acceptor:
     """Owns the agent's sockets.
 
     Args:
-        serve: Receives and handles one request of a connection.
+        serve: Handles a message, and returns whether the leader could have done so.
+        serve_quickly: Handles a message without blocking, or returns False.
+        commits: The commits that `serve_quickly` leaves to the end of the round.
         check: Runs every `CHECK_INTERVAL_SECONDS`, in the only thread that may call `listen`.
     """
 
-    def __init__(self, serve: Callable[[Connection], None], check: Callable[[], None]) -> None:
-        self._serve, self._check = serve, check
+    def __init__(
+        self,
+        serve: Handler,
+        serve_quickly: Handler,
+        commits: CommitQueue,
+        check: Callable[[], None],
+    ) -> None:
+        self._serve, self._serve_quickly = serve, serve_quickly
+        self._commits, self._check = commits, check
+        self._check_at = monotonic()
         self.connections: set[Connection] = set()
         self.pids: set[int] = set()
         """The processes that have connected. The agent removes those that have exited."""
@@ -103,14 +144,17 @@ class Acceptor:
         self._selector = DefaultSelector()
         self._wakeup, self._woken = socket.socketpair()
         self._selector.register(self._woken, EVENT_READ)
-        self._ready: SimpleQueue[Connection] = SimpleQueue()
-        """The connections that wait for a thread."""
+        self._ready: SimpleQueue[tuple[Connection, list[Any]]] = SimpleQueue()
+        """The connections that wait for a thread, each with its message."""
         self._returned: deque[Connection] = deque()
         """The connections that have become idle, and are not yet registered with the selector."""
         self._threads: set[Thread] = set()
         self._spare_threads: set[Thread] = set()
-        self._is_closed = False
-        self._thread = Thread(target=self._watch_sockets, daemon=True)
+        self._is_closed = self._is_committing = False
+        self._leadership = Lock()
+        """Held by the leader, except during its commits."""
+        self._commit_began, self._must_take_over = Event(), Event()
+        self._leaders = [Thread(target=self._lead_or_stand_by, daemon=True) for _ in range(2)]
 
     @property
     def is_intact(self) -> bool:
@@ -145,13 +189,17 @@ class Acceptor:
 
     def start(self) -> None:
         """Begin to accept connections."""
-        self._thread.start()
+        for thread in self._leaders:
+            thread.start()
 
     def close(self) -> None:
         """Remove the listening sockets. The connections stay open."""
         self._is_closed = True
         self._wakeup.close()
-        self._thread.join()
+        self._commit_began.set()
+        self._must_take_over.set()
+        for thread in self._leaders:
+            thread.join()
         self._selector.close()
         self._woken.close()
         for path, listener in self._listeners.items():
@@ -159,29 +207,70 @@ class Acceptor:
                 files.remove([path])
             listener.sock.close()
 
-    def _watch_sockets(self) -> None:
-        check_at = monotonic()
+    def _lead_or_stand_by(self) -> None:
         while not self._is_closed:
-            self._select()
-            self._add_threads()
-            if monotonic() >= check_at:
-                check_at = monotonic() + CHECK_INTERVAL_SECONDS
-                self._check()
+            if self._leadership.acquire(blocking=False):
+                self._lead()
+            else:
+                self._commit_began.wait()
+                self._must_take_over.wait(TAKEOVER_SECONDS)
+                self._must_take_over.clear()
+                self._commit_began.clear()
 
-    def _select(self) -> None:
+    def _lead(self) -> None:
+        """Run rounds and commits, until the other thread takes over or the acceptor closes."""
+        while not self._is_closed:
+            self._run_round()
+            if self._is_committing or monotonic() < self._commits.due_at:
+                continue
+            self._is_committing = True
+            self._leadership.release()
+            if self._commits.is_disk_slow:
+                self._must_take_over.set()
+            if not self._commit_began.is_set():
+                self._commit_began.set()
+            self._commits.commit()
+            self._is_committing = False
+            if not self._leadership.acquire(blocking=False):
+                # The new leader may have collected writes, and has left them uncommitted.
+                self._wake_leader()
+                return
+
+    def _run_round(self) -> None:
         """Handle one round of events. A variable that outlived it would keep a connection open."""
-        for key, _ in self._selector.select(CHECK_INTERVAL_SECONDS):
+        until = self._check_at if self._is_committing else min(self._check_at, self._commits.due_at)
+        for key, _ in self._selector.select(max(0, until - monotonic())):
             if isinstance(key.data, Listener):
                 self._accept(key.data.sock)
             elif key.data is None:
                 self._woken.recv(4096)
             else:
-                self._selector.unregister(key.fileobj)
-                key.data.waiting_since = monotonic()
-                self._ready.put(key.data)
+                self._read(key.data)
         while self._returned:
             connection = self._returned.popleft()
             self._selector.register(connection.sock, EVENT_READ, connection)
+        self._add_threads()
+        if monotonic() >= self._check_at:
+            self._check_at = monotonic() + CHECK_INTERVAL_SECONDS
+            self._commits.release_overdue()
+            self._check()
+
+    def _read(self, connection: Connection) -> None:
+        try:
+            connection.feed(connection.sock.recv(RECEIVE_BYTES, socket.MSG_DONTWAIT))
+            if (message := connection.take_message()) is None:
+                return
+            connection.waiting_since = monotonic()
+            if self._serve_quickly(connection, message):
+                return
+        except BlockingIOError:
+            return
+        except Exception:  # noqa: BLE001  # the worker has disconnected, or it is no worker
+            self._selector.unregister(connection.sock)
+            self.connections.discard(connection)
+        else:
+            self._selector.unregister(connection.sock)
+            self._ready.put((connection, message))
 
     def _accept(self, listener: socket.socket) -> None:
         try:
@@ -215,29 +304,33 @@ class Acceptor:
         with suppress(Empty):
             while True:
                 try:
-                    connection = self._ready.get(timeout=CHECK_INTERVAL_SECONDS)
+                    job = self._ready.get(timeout=CHECK_INTERVAL_SECONDS)
                 except Empty:
                     self._spare_threads.remove(thread)
                     # A connection may have been queued while this thread still counted as spare.
-                    connection = self._ready.get_nowait()
+                    job = self._ready.get_nowait()
                 self._spare_threads.discard(thread)
-                self._serve_until_idle(connection)
+                self._serve_until_idle(*job)
                 self._spare_threads.add(thread)
         self._threads.remove(thread)
 
-    def _serve_until_idle(self, connection: Connection) -> None:
+    def _serve_until_idle(self, connection: Connection, message: list[Any]) -> None:
         try:
             with suppress(BlockingIOError):
-                self._serve(connection)
-                while self._ready.empty() and len(self._threads) <= MAX_STAYING_THREADS:
-                    self._serve(connection)
+                while not self._serve(connection, message):
+                    if not self._ready.empty() or len(self._threads) > MAX_STAYING_THREADS:
+                        break
+                    message = connection.receive()
         except Exception:  # noqa: BLE001  # the worker has disconnected, or it is no worker
             self.connections.discard(connection)
         else:
             connection.waiting_since = None
             self._returned.append(connection)
-            with suppress(OSError):
-                self._wakeup.send(b"\0", socket.MSG_DONTWAIT)
+            self._wake_leader()
+
+    def _wake_leader(self) -> None:
+        with suppress(OSError):
+            self._wakeup.send(b"\0", socket.MSG_DONTWAIT)
 
 
 def _bind(path: Path) -> Listener:

@@ -33,7 +33,7 @@ from coterie.adapters.host_agent.protocol import DESCRIBE, FLUSH, RETIRE, Channe
 from coterie.adapters.host_agent.server import Server, WarningQueue
 from coterie.adapters.host_agent.settings import VERSION, digests_of, embedded_config
 from coterie.adapters.host_agent.shared_memory import LEASE_SECONDS, MemoryWriter
-from coterie.adapters.operations import limits
+from coterie.adapters.operations import forget_handles
 from coterie.adapters.operations.mirror import Mirror
 from coterie.adapters.shared_node import shared_node, use
 from coterie.node import BlockingNode, Config, NodeError, StartError, internal_api
@@ -561,7 +561,7 @@ class Agent:
             if self._node is not None:
                 self._node.close()
         self._node = self._database = None
-        limits.forget_handles()
+        forget_handles()
 
     def stop(self) -> None:
         """Leave the cluster while the paused server holds the requests, and then close the server.

@@ -6,6 +6,9 @@ A connection begins with the worker's `Launch` record. If its fingerprint differ
 the server *holds* the request: it neither applies nor rejects it until the agent's main loop has
 either admitted the fingerprint, or closed the server in favor of a new agent. All requests are held
 while the node starts or stops.
+
+On a lone host, the acceptor's own thread applies the *quick* requests, which wait for nothing but
+the disk. Their responses wait in the `CommitQueue` instead of in a thread.
 """
 
 from __future__ import annotations
@@ -17,14 +20,19 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from threading import Event
 from typing import Any, Protocol
 
 from coterie.adapters.host_agent.acceptor import CHECK_INTERVAL_SECONDS, Acceptor, Connection
+from coterie.adapters.host_agent.commit_queue import CommitQueue
 from coterie.adapters.host_agent.launch import Launch
 from coterie.adapters.host_agent.protocol import SUBSCRIBE, Status, encode, encode_error, monotonic
 from coterie.adapters.host_agent.relay import Relay
-from coterie.adapters.operations import OPERATIONS
+from coterie.adapters.operations import OPERATIONS, is_quick
+from coterie.adapters.shared_node import SharedNode, started_node
+from coterie.node import internal_api
+from coterie.node.caller_commits import CallerCommits, Need
 from coterie.node.errors import DiskError, NodeError
 from coterie.node.logs.events import event_of
 
@@ -38,6 +46,9 @@ DRAIN_TIMEOUT_SECONDS = 20.0
 """Maximum time to wait for running operations, which may be waiting for a starting node."""
 
 HELD_REQUEST_POLL_SECONDS = 0.02
+
+PROBE_INTERVAL_SECONDS = 0.25
+"""How long threads serve all requests after the node was found busy, starting or not alone."""
 
 MAX_QUEUED_WARNINGS = 100
 
@@ -93,6 +104,9 @@ class Owner(Protocol):
 class Server:
     """Accepts connections once its `acceptor` has started, but holds requests until `resume`."""
 
+    _node: SharedNode
+    _caller_commits: CallerCommits
+
     def __init__(self, owner: Owner, fingerprint: str, warnings: WarningQueue) -> None:
         self._owner = owner
         self._fingerprint = fingerprint
@@ -110,8 +124,11 @@ class Server:
         """Whether a worker has made a call."""
         self.has_news = Event()
         """Set when the agent's main loop should run without delay."""
+        self._probe_at: float | None = None
+        """When to check again whether the node takes quick requests. None while it takes them."""
         self.relay = Relay()
-        self.acceptor = Acceptor(self._serve, self._check)
+        self._commits = CommitQueue(self._commit)
+        self.acceptor = Acceptor(self._serve, self._serve_quickly, self._commits, self._check)
 
     def fingerprints(self) -> set[str]:
         """Return the fingerprints of the connected workers."""
@@ -143,6 +160,8 @@ class Server:
 
     def resume(self) -> None:
         """Start applying requests."""
+        self._node = started_node()
+        self._caller_commits = internal_api.caller_commits(self._node)
         self._failure, self._is_paused = None, False
 
     def pause(self) -> None:
@@ -182,9 +201,63 @@ class Server:
 
     # Requests.
 
-    def _serve(self, connection: Connection) -> None:
-        """Handle the next message of `connection`."""
-        message = connection.receive()
+    def _serve_quickly(self, connection: Connection, request: list[Any]) -> bool:
+        """Apply `request` if that cannot block, and return whether the request was applied."""
+        if not self._is_quick(connection, request) or connection.is_abandoned():
+            return False
+        if not connection.executing.acquire(blocking=False):
+            return False
+        outcome = None
+        try:
+            # `pause` may have passed this connection just before the lock was taken.
+            if not self._is_paused:
+                apply = partial(_response, self._apply, [request], self._warnings.take)
+                outcome = self._caller_commits.call(apply)
+        finally:
+            if outcome is None:
+                connection.executing.release()
+        if outcome is None:
+            self._probe_at = monotonic() + PROBE_INTERVAL_SECONDS
+            return False
+        response, need = outcome
+        if need is Need.SYNC:
+            self._commits.hold(connection.finish, response)
+        else:
+            connection.finish(response)
+            if need is Need.WRITE:
+                self._commits.on_write()
+        return True
+
+    def _is_quick(self, connection: Connection, request: list[Any]) -> bool:
+        if (probe_at := self._probe_at) is not None and monotonic() < probe_at:
+            return False
+        if connection.fingerprint not in self._admitted or not self._may_apply(request):
+            return False
+        if probe_at is not None:
+            self._probe_at = monotonic() + PROBE_INTERVAL_SECONDS
+            if self._caller_commits.call(list) is None:
+                return False
+            self._probe_at = None
+        try:
+            return is_quick(*request)
+        except (TypeError, LookupError):
+            # `_apply` reports the malformed request.
+            return False
+
+    def _commit(self, sync: bool) -> bytes | None:
+        """Commit the quick writes. If that fails, return the response that reports the error."""
+        try:
+            internal_api.commit_in_caller(self._node, sync=sync)
+        except Exception as error:  # noqa: BLE001  # raised in the workers
+            # The node is about to stop, but the worker's next request may arrive even sooner.
+            if isinstance(error, DiskError):
+                self._is_paused = True
+            warnings = self._warnings.take() if sync else []
+            return encode((Status.ERROR, encode_error(error), warnings))
+        return None
+
+    def _serve(self, connection: Connection, message: list[Any]) -> bool:
+        """Handle `message`, and return whether `_serve_quickly` would take such a message now."""
         connection.waiting_since = arrived_at = monotonic()
         if connection.fingerprint is not None:
             self._respond(connection, arrived_at, message)
@@ -197,6 +270,7 @@ class Server:
             if len(message) > 1:
                 connection.fingerprint = launch.fingerprint
                 self._respond(connection, arrived_at, launch)
+        return self._is_quick(connection, message)
 
     def _respond(self, connection: Connection, arrived_at: float, request: Launch | Any) -> None:
         """Apply `request` as soon as that is allowed, unless the server closes first."""

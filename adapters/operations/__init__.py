@@ -26,3 +26,19 @@ OPERATIONS: dict[str, Callable[..., Any]] = {
     "limits.hit_exact": limits.hit_exact,
     "topics.publish": topics.publish,
 }
+
+QUICK_OPERATIONS = {"sessions.find", "sessions.save", "sessions.delete"}
+QUICK_OPERATIONS |= {"limits.count", "limits.window", "limits.hit_sliding"}
+
+
+def forget_handles() -> None:
+    """Drop the cached handles of all operations, after their node has stopped."""
+    for module in caches, limits, sessions:
+        module.forget_handles()
+
+
+def is_quick(operation: str, arguments: list[Any]) -> bool:
+    """Return whether a call is short, and needs only the lock and the disk of a lone node."""
+    if operation in ("cache", "cache.write"):
+        return caches.are_quick(*arguments[-3:])
+    return operation in QUICK_OPERATIONS

@@ -13,17 +13,28 @@ may be missing, a backend calls "begin", and then "increase" if the result is Fa
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 from coterie.adapters.operations.mirror import Mirror
 from coterie.adapters.operations.sharded_cache import ShardedCache
-from coterie.adapters.shared_node import find_entry, replicated_writes, started_node
+from coterie.adapters.shared_node import SharedNode, find_entry, replicated_writes, started_node
 from coterie.node import internal_api
 from coterie.node.cache_tracker import Declaration
 from coterie.node.coordination.replicated_cache import ReplicatedCache
 from coterie.node.initial_data import may_block
 from coterie.node.threaded.base import run_in_node_thread
+
+QUICK_METHODS = {"get", "find", "ttl", "put", "add", "replace", "touch", "delete"}
+QUICK_METHODS |= {"begin", "increase"}
+
+MAX_QUICK_CALLS = 32
+
+
+def are_quick(is_sharded: bool, _wait: str, calls: Sequence[Sequence[Any]]) -> bool:
+    """Return whether `calls` are few, and each of them concerns one key of a replicated cache."""
+    is_small = not is_sharded and len(calls) <= MAX_QUICK_CALLS
+    return is_small and all(call[0] in QUICK_METHODS for call in calls)
 
 
 def run_calls(
@@ -72,13 +83,14 @@ def _run(
     node = started_node()
     if is_sharded:
         results = [getattr(ShardedCache(name), method)(*arguments) for method, *arguments in calls]
+    elif wait == "nothing" or internal_api.defer_wait(node, commit=wait == "commit"):
+        cache = _open(node, internal_api.run_of(node), name, size, cull, max_bytes)
+        results = [_apply(cache, *call) for call in calls]
     else:
+        # Each call needs its own `delegated_writes`.
         cache = ReplicatedCache(node, name, size, cull, max_bytes)
-        if wait == "nothing":
-            results = [_apply(cache, *call) for call in calls]
-        else:
-            with replicated_writes(cache.delegated_writes, commit=wait == "commit"):
-                results = [_apply_via_arbiter(cache, *call) for call in calls]
+        with replicated_writes(cache.delegated_writes, commit=wait == "commit"):
+            results = [_apply_via_arbiter(cache, *call) for call in calls]
     # A "find" that precedes another call is only a check. `look_up` counts each replicated "get".
     if calls and (calls[-1][0] == "find" or (is_sharded and calls[-1][0] == "get")):
         keys = [call[1] for call, value in zip(calls, results, strict=True) if value is not None]
@@ -88,6 +100,16 @@ def _run(
         found = (call[1] for call, value in zip(calls, results, strict=True) if value is not None)
         mirror.publish_cached(name, found)
     return results
+
+
+@lru_cache
+def _open(node: SharedNode, _run: object, name: str, *limits: int) -> ReplicatedCache:
+    return ReplicatedCache(node, name, *limits)
+
+
+def forget_handles() -> None:
+    """Drop the cached handles, which would keep the data of a stopped node in memory."""
+    _open.cache_clear()
 
 
 def _apply_via_arbiter(cache: ReplicatedCache, method: str, *arguments: Any) -> Any:

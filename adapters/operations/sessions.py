@@ -8,11 +8,12 @@ return, so a second map also lists the deleted sessions, for as long as they cou
 
 from __future__ import annotations
 
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 from coterie.adapters.operations.mirror import Mirror
 from coterie.adapters.shared_node import SharedNode, find_entry, replicated_writes, started_node
+from coterie.crdt import LWWMap
 from coterie.crdt.core.expiry import clamp_ttl
 from coterie.crdt.core.keys import encode_key
 from coterie.node import internal_api
@@ -48,11 +49,22 @@ def _publish(name: str, key: str, data: Any) -> None:
         mirror.publish_session(name, name + DELETED_SUFFIX, key, data)
 
 
+@lru_cache
+def _maps(node: SharedNode, _run: object, name: str) -> tuple[LWWMap, LWWMap]:
+    """Return the sessions and the deleted sessions. Opening an empty map again would be slow."""
+    return node.map(name), node.map(name + DELETED_SUFFIX)
+
+
+def forget_handles() -> None:
+    """Drop the cached handles, which would keep the data of a stopped node in memory."""
+    _maps.cache_clear()
+
+
 def _look_up(node: SharedNode, name: str, key: str) -> Any:
     """Return the data of a session, False if it is deleted, or None if it is unknown."""
-    if key in node.map(name + DELETED_SUFFIX):
+    sessions, deleted = _maps(node, internal_api.run_of(node), name)
+    if key in deleted:
         return False
-    sessions = node.map(name)
     data = sessions.get(key)
     return False if data is not None and internal_api.has_tombstone(sessions, key) else data
 
@@ -71,17 +83,18 @@ def save(name: str, key: str, data: str | bytes, ttl: float, must_exist: bool | 
         False if nothing was saved, because of `must_exist` or because the session is deleted.
     """
     node = started_node()
+    sessions, _deleted = _maps(node, internal_api.run_of(node), name)
 
     def write() -> bool:
         current = _look_up(node, name, key)
         is_deleted, exists = current is False, current is not None
         if is_deleted or (must_exist is not None and exists != must_exist):
             return False
-        node.map(name).put(key, data, ttl=clamp_ttl(ttl))
+        sessions.put(key, data, ttl=clamp_ttl(ttl))
         _publish(name, key, data)
         return True
 
-    if must_exist is not None:
+    if must_exist is not None and key not in sessions:
         # A starting node first has to learn whether the session exists.
         find(name, key)
     with replicated_writes():

@@ -1,0 +1,85 @@
+"""Holds back the responses to writes until one commit has synced them all."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from time import thread_time
+from typing import NamedTuple
+
+from coterie.adapters.host_agent.protocol import monotonic
+from coterie.adapters.shared_node import REPLICATION_TIMEOUT_SECONDS
+
+WRITE_DELAY_SECONDS = 0.025
+"""How long the writes for which nobody waits may share a commit. A kill loses these writes."""
+
+SLOW_SYNC_SECONDS, SLOW_SYNCS = 0.005, 3
+"""A disk counts as slow if each of its latest syncs has blocked the thread for this long. A single
+long sync may only mean that the thread had to wait for a processor.
+"""
+
+
+class Held(NamedTuple):
+    """A response that waits for a commit."""
+
+    since: float
+    send: Callable[[bytes], None]
+    response: bytes
+
+
+class CommitQueue:
+    """One thread may call `commit` while another thread calls the other methods.
+
+    Args:
+        commit: Commits all changes, and syncs them if its argument is true. If the commit fails,
+            it returns the response that replaces the held responses.
+    """
+
+    def __init__(self, commit: Callable[[bool], bytes | None]) -> None:
+        self._commit = commit
+        self._held: set[Held] = set()
+        self._write_at = math.inf
+        self._slow_syncs = 0
+
+    @property
+    def is_disk_slow(self) -> bool:
+        """Whether the next commit is likely to take long."""
+        return self._slow_syncs >= SLOW_SYNCS
+
+    @property
+    def due_at(self) -> float:
+        """When to call `commit`."""
+        return -math.inf if self._held else self._write_at
+
+    def hold(self, send: Callable[[bytes], None], response: bytes) -> None:
+        """Call `send` with `response` after the next commit."""
+        self._held.add(Held(monotonic(), send, response))
+
+    def on_write(self) -> None:
+        """Schedule a commit for a write that has been applied, and for which nobody waits."""
+        if self._write_at == math.inf:
+            self._write_at = monotonic() + WRITE_DELAY_SECONDS
+
+    def commit(self) -> None:
+        """Commit, and then send the responses that were held when the commit began."""
+        batch, self._write_at = self._held.copy(), math.inf
+        blocked_seconds = monotonic() - thread_time()
+        failure = self._commit(bool(batch))
+        if batch:
+            is_slow = monotonic() - thread_time() > blocked_seconds + SLOW_SYNC_SECONDS
+            self._slow_syncs = self._slow_syncs + 1 if is_slow else 0
+        for held in batch:
+            self._release(held, failure)
+
+    def release_overdue(self) -> None:
+        """Stop waiting for a hanging disk after the same time as any other write."""
+        for held in self._held.copy():
+            if monotonic() > held.since + REPLICATION_TIMEOUT_SECONDS:
+                self._release(held, None)
+
+    def _release(self, held: Held, failure: bytes | None) -> None:
+        # Only the thread that removes a response may send it.
+        with suppress(KeyError):
+            self._held.remove(held)
+            held.send(failure or held.response)
