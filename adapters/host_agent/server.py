@@ -29,7 +29,7 @@ from coterie.adapters.host_agent.commit_queue import CommitQueue
 from coterie.adapters.host_agent.launch import Launch
 from coterie.adapters.host_agent.protocol import SUBSCRIBE, Status, encode, encode_error, monotonic
 from coterie.adapters.host_agent.relay import Relay
-from coterie.adapters.operations import OPERATIONS, is_quick
+from coterie.adapters.operations import OPERATIONS, is_long, is_quick
 from coterie.adapters.shared_node import SharedNode, started_node
 from coterie.node import internal_api
 from coterie.node.caller_commits import CallerCommits, Need
@@ -40,7 +40,7 @@ MAX_CALL_SECONDS = 60.0
 """How long a call gets signs of life. Afterward the worker times out, in case the node hangs."""
 
 BUSY_CPU_SECONDS = 0.5
-"""A node that starts or stops is making progress if it uses this much in `MAX_CALL_SECONDS`."""
+"""A start, a stop or a long call makes progress if it uses this much in `MAX_CALL_SECONDS`."""
 
 DRAIN_TIMEOUT_SECONDS = 20.0
 """Maximum time to wait for running operations, which may be waiting for a starting node."""
@@ -118,6 +118,8 @@ class Server:
         self._failure: tuple[float, BaseException] | None = None
         self._progress = monotonic(), time.process_time()
         """The last time at which the process was found busy, and its CPU time then."""
+        self._long_calls: set[Connection] = set()
+        """The connections whose running call takes longer the more data the node has."""
         self.launches: dict[str, Launch] = {}
         """The launch record for each fingerprint of a worker, in order of first contact."""
         self.has_served = False
@@ -189,7 +191,8 @@ class Server:
     def _check(self) -> None:
         """Send a sign of life for each slow request, and let the agent check its files."""
         now, cpu_seconds = monotonic(), time.process_time()
-        if self._is_paused and cpu_seconds > self._progress[1] + BUSY_CPU_SECONDS:
+        is_long_work = self._is_paused or bool(self._long_calls)
+        if is_long_work and cpu_seconds > self._progress[1] + BUSY_CPU_SECONDS:
             self._progress = now, cpu_seconds
         for connection in self.acceptor.connections.copy():
             since = connection.waiting_since
@@ -311,7 +314,11 @@ class Server:
             self.has_served = True
             self.relay.subscribe(connection, *request[1])
         else:
-            connection.respond(_response(self._apply, [request], self._warnings.take))
+            if not isinstance(request, Launch) and is_long(*request):
+                self._long_calls.add(connection)
+            response = _response(self._apply, [request], self._warnings.take)
+            self._long_calls.discard(connection)
+            connection.respond(response)
 
     def _apply(self, request: Launch | list[Any]) -> Any:
         if isinstance(request, Launch):

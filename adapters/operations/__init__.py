@@ -42,3 +42,9 @@ def is_quick(operation: str, arguments: list[Any]) -> bool:
     if operation in ("cache", "cache.write"):
         return caches.are_quick(*arguments[-3:])
     return operation in QUICK_OPERATIONS
+
+
+def is_long(operation: str, arguments: list[Any]) -> bool:
+    """Return whether a call goes through all entries of a cache."""
+    calls = arguments[-1] if operation in ("cache", "cache.write") else ()
+    return any(call[0] in ("clear", "keys") for call in calls)

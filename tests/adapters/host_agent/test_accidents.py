@@ -140,3 +140,23 @@ def test_agent_restarts_with_the_current_contents_of_its_secret_file(host):
     old("log_in()")
     new = host.start_worker(secret_file="secret")
     until(lambda: len(new("alive()")) == 2)
+
+
+@pytest.mark.long
+def test_clear_that_makes_progress_does_not_time_out(host):
+    (host.directory / "sitecustomize.py").write_text(
+        "import sys\n"
+        "if 'coterie-host-agent' in sys.orig_argv:\n"
+        "    import time\n"
+        "    from coterie.adapters.host_agent import server\n"
+        "    from coterie.node.coordination.replicated_cache import ReplicatedCache\n"
+        "    server.MAX_CALL_SECONDS, server.BUSY_CPU_SECONDS = 2, 0.01\n"
+        "    def clear(self, clear=ReplicatedCache.clear):\n"
+        "        deadline = time.monotonic() + 6\n"
+        "        while time.monotonic() < deadline: clear(self)\n"
+        "    ReplicatedCache.clear = clear\n"
+    )
+    host.environment["PYTHONPATH"] += f":{host.directory}"
+    worker = host.start_worker()
+    worker("cache().set('n', 1)")
+    assert worker(SHORTEN_TIMEOUT + "cache().clear(), cache().get('n')") == [None, None]
