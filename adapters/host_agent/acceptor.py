@@ -252,7 +252,7 @@ class Acceptor:
         self._add_threads()
         if monotonic() >= self._check_at:
             self._check_at = monotonic() + CHECK_INTERVAL_SECONDS
-            self._commits.release_overdue()
+            self._commits.release_overdue(CHECK_INTERVAL_SECONDS)
             self._check()
 
     def _read(self, connection: Connection) -> None:

@@ -41,6 +41,8 @@ class CommitQueue:
         self._held: set[Held] = set()
         self._write_at = math.inf
         self._slow_syncs = 0
+        self._running_seconds = 0.0
+        """The clock for `Held.since`. It stands still while the process is paused."""
 
     @property
     def is_disk_slow(self) -> bool:
@@ -54,7 +56,7 @@ class CommitQueue:
 
     def hold(self, send: Callable[[bytes], None], response: bytes) -> None:
         """Call `send` with `response` after the next commit."""
-        self._held.add(Held(monotonic(), send, response))
+        self._held.add(Held(self._running_seconds, send, response))
 
     def on_write(self) -> None:
         """Schedule a commit for a write that has been applied, and for which nobody waits."""
@@ -72,10 +74,15 @@ class CommitQueue:
         for held in batch:
             self._release(held, failure)
 
-    def release_overdue(self) -> None:
-        """Stop waiting for a hanging disk after the same time as any other write."""
+    def release_overdue(self, interval: float) -> None:
+        """Stop waiting for a hanging disk after the same time as any other write.
+
+        Call this every `interval` seconds. By a real clock, a save would be overdue after a pause
+        of the process, and be acknowledged before a healthy disk has had any time to sync it.
+        """
+        self._running_seconds += interval
         for held in self._held.copy():
-            if monotonic() > held.since + REPLICATION_TIMEOUT_SECONDS:
+            if self._running_seconds > held.since + REPLICATION_TIMEOUT_SECONDS:
                 self._release(held, None)
 
     def _release(self, held: Held, failure: bytes | None) -> None:

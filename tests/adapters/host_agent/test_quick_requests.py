@@ -13,7 +13,7 @@ from coterie import BlockingNode
 from coterie.adapters import use
 from coterie.adapters.host_agent import commit_queue, files
 from coterie.adapters.host_agent.launch import Launch
-from coterie.adapters.host_agent.protocol import Channel, Status, decode_error, encode
+from coterie.adapters.host_agent.protocol import Channel, Status, decode_error, encode, monotonic
 from coterie.adapters.host_agent.server import Server, WarningQueue
 from coterie.adapters.operations import forget_handles
 from coterie.adapters.shared_node import _Shared
@@ -236,6 +236,24 @@ def test_save_stops_waiting_for_a_hanging_disk(site, monkeypatch):
     client = site.connect()
     site.stall_disk()
     assert client(save("key"))
+
+
+def test_save_waits_for_a_healthy_disk_after_a_pause_of_the_agent(site, monkeypatch):
+    client, queue = site.connect(), site.server._commits
+    hold = queue.hold
+
+    def hold_and_pause(send, response):
+        """Move the clock as a pause would, and record the commit that precedes the response."""
+        hold(lambda final: (commits.append(site.commit_of("key")), send(final)), response)
+        monkeypatch.setattr(commit_queue, "monotonic", lambda: monotonic() + 1000)
+        site.server.acceptor._check_at = 0
+
+    commits = []
+    monkeypatch.setattr(queue, "hold", hold_and_pause)
+    assert client(save("key"))
+    (commit,) = commits
+    assert commit
+    assert commit.is_synced
 
 
 def test_busy_node_delays_no_sign_of_life(site, monkeypatch):
