@@ -343,11 +343,11 @@ class Agent:
                 server.has_news.wait(CHECK_INTERVAL_SECONDS)
 
     def _renew_lease(self) -> None:
-        if Mirror.current is not None:
+        if (mirror := Mirror.current) is not None:
             # Warnings travel with responses, so they need a worker that makes a call.
             may_read = self.is_running and self._displaced_at is None and self._warnings.is_empty
             with suppress(NodeError):
-                Mirror.current.renew_lease(LEASE_SECONDS if may_read else 0)
+                mirror.renew_lease(LEASE_SECONDS if may_read else 0)
 
     def _check_node(self, workers: set[str]) -> bool:
         """Look after the node and its data. Return False if a new process must take over."""
@@ -554,8 +554,8 @@ class Agent:
             log.error("cannot leave the data for the next agent: %s", error, extra=event)
 
     def _stop_node(self) -> None:
-        if Mirror.current is not None:
-            Mirror.current.close()
+        if (mirror := Mirror.current) is not None:
+            mirror.close()
         # A node that has failed has logged its error.
         with suppress(NodeError):
             if self._node is not None:

@@ -30,6 +30,7 @@ from coterie.adapters.host_agent.launch import Launch
 from coterie.adapters.host_agent.protocol import SUBSCRIBE, Status, encode, encode_error, monotonic
 from coterie.adapters.host_agent.relay import Relay
 from coterie.adapters.operations import OPERATIONS, is_long, is_quick
+from coterie.adapters.operations.mirror import Mirror
 from coterie.adapters.shared_node import SharedNode, started_node
 from coterie.node import internal_api
 from coterie.node.caller_commits import CallerCommits, Need
@@ -252,9 +253,8 @@ class Server:
         try:
             internal_api.commit_in_caller(self._node, sync=sync)
         except Exception as error:  # noqa: BLE001  # raised in the workers
-            # The node is about to stop, but the worker's next request may arrive even sooner.
             if isinstance(error, DiskError):
-                self._is_paused = True
+                self._on_disk_error()
             warnings = self._warnings.take() if sync else []
             return encode((Status.ERROR, encode_error(error), warnings))
         return None
@@ -334,9 +334,14 @@ class Server:
         try:
             return OPERATIONS[operation](*arguments)
         except DiskError:
-            # The node is about to stop, but the worker's next request may arrive even sooner.
-            self._is_paused = True
+            self._on_disk_error()
             raise
+
+    def _on_disk_error(self) -> None:
+        """Stop serving. The node is about to stop, but a worker's next read may be even sooner."""
+        self._is_paused = True
+        if (mirror := Mirror.current) is not None:
+            mirror.close()
 
 
 def _response(

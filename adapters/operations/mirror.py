@@ -73,8 +73,14 @@ class Mirror:
 
     def close(self) -> None:
         """Withdraw all values for good. Call this before the node leaves its cluster."""
-        Mirror.current = None
-        internal_api.call_locked(self._node, self._memory.withdraw_all)
+
+        def close() -> None:
+            # Several threads may close the mirror, and the next mirror uses the same memory.
+            if Mirror.current is self:
+                self._memory.withdraw_all()
+                Mirror.current = None
+
+        internal_api.call_locked(self._node, close)
 
     def renew_lease(self, seconds: float) -> None:
         """Report the workers' reads, and let the workers read for another `seconds`."""

@@ -2,6 +2,7 @@
 
 import socket
 import sqlite3
+import sys
 from contextlib import ExitStack, closing, suppress
 from queue import SimpleQueue
 from threading import Event, Semaphore, current_thread
@@ -15,7 +16,9 @@ from coterie.adapters.host_agent import commit_queue, files
 from coterie.adapters.host_agent.launch import Launch
 from coterie.adapters.host_agent.protocol import Channel, Status, decode_error, encode, monotonic
 from coterie.adapters.host_agent.server import Server, WarningQueue
+from coterie.adapters.host_agent.shared_memory import MemoryWriter
 from coterie.adapters.operations import forget_handles
+from coterie.adapters.operations.mirror import Mirror
 from coterie.adapters.shared_node import _Shared
 from coterie.node import caller_commits, internal_api
 from coterie.node.coordination.handles import runtime_of
@@ -287,6 +290,23 @@ def test_failed_commit_reaches_the_worker_and_stops_the_node(site, monkeypatch):
     with pytest.raises(DiskError, match="disk I/O error"):
         client(save("key"))
     until(lambda: site.node.phase == "left")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has shared memory")
+def test_session_whose_commit_has_failed_leaves_shared_memory_before_the_error(site, monkeypatch):
+    def commit(records, **options):
+        if "unsaved" in repr(records):
+            raise DiskError("the state cannot be saved", why="disk I/O error")
+        site._commit(records, **options)
+
+    client, memory = site.connect(), MemoryWriter()
+    monkeypatch.setattr(Mirror, "current", Mirror(site.node, memory))
+    client(save("saved"))
+    assert memory._records
+    site.disk._commit = commit
+    with pytest.raises(DiskError):
+        client(save("unsaved"))
+    assert not memory._records
 
 
 def test_member_that_joins_gets_earlier_writes_and_is_waited_for(site):
