@@ -22,6 +22,8 @@ ENDLESS_LEASE = "LEASE_SECONDS = 1.0", "LEASE_SECONDS = 1000.0"
 """Shows that no result depends on the end of the lease."""
 TINY = [("SLOTS = 2**17", "SLOTS = 6"), ("RING_BYTES = 32 * 2**20", "RING_BYTES = 150_000")]
 """Makes keys collide, and the ring wrap around."""
+SLOW_COPY = "data = memory[start :", "time.sleep(0.005); data = memory[start :"
+"""Lets the agent replace a record after a reader has read its slot, even on a busy machine."""
 
 EDITOR = """
 from importlib.machinery import SourceFileLoader as Loader
@@ -111,6 +113,11 @@ def test_readers_race_a_writer_many_pauses_and_kills(host):
     race(host, rounds=40, kills=4)
 
 
+@long
+def test_slow_readers_race_a_writer(host):
+    race(host, SLOW_COPY)
+
+
 def read_after_a_kill(host, *bugs):
     edit_source(host, ENDLESS_LEASE, *bugs)
     reader, writer = start(host), start(host)
@@ -197,7 +204,7 @@ BUGS = {
     "no withdrawal": (race, "            withdraw(key)", "            pass"),
     "no comparison of keys": (race, "not str.__eq__(own_key, key)", "False"),
     "no validation": (
-        lambda host, bug: race(host, bug, rounds=40),
+        lambda host, bug: race(host, bug, SLOW_COPY, rounds=40),
         "crc32(data) != checksum or SLOT.unpack_from(memory, slot_at) != content",
         "False",
     ),
