@@ -249,6 +249,8 @@ class Broadcasts:
         if is_burst or len(frames) > 1 or has_unsent_events:
             self._bursts.send(now)
             self._restart_ticks(now)
+            if self._bursts.skipped_members():
+                self._timers.set("burst", now + self._timing.gossip_interval, self._announce_burst)
         else:
             self._bursts.on_sent_individually(first)
             self._gossip(frames[0], (), now)
@@ -352,6 +354,15 @@ class Broadcasts:
         self._ticks_since_event += 1
         if self._ticks_since_event < TICK_ROUNDS or (transmit_queue.frames and others):
             self._schedule_tick(now + self._tick_interval())
+
+    def _announce_burst(self, _now: int) -> None:
+        """Tell the members that a finished burst has skipped, if others may not advertise it.
+
+        With more origins than a message has marks, newer events can displace the burst's mark.
+        """
+        if len(self._streams) > MAX_MARKS - 1:
+            for other in self._bursts.skipped_members():
+                self._transport.send(other, self._encode_high_water_marks(), key="high-water marks")
 
     def _send_burst_ack(self, name: str) -> None:
         """Send origin `name` a cumulative ack for the events delivered so far."""

@@ -87,6 +87,13 @@ class Bursts:
         acks = self._receiver_acks.values()
         return min((ack.sequence for ack in acks if ack.advanced_at > cutoff), default=self.sent)
 
+    def skipped_members(self) -> list[Claim]:
+        """Return the members of a large cluster to which the latest burst was not sent."""
+        others = self._membership.others()
+        if len(others) <= MAX_BURST_RECEIVERS:
+            return []
+        return [other for other in others if other.name not in self._receiver_acks]
+
     def on_burst_ack(self, name: str, sequence: int, now: int) -> None:
         """Record that receiver `name` has all events up to and including `sequence`."""
         if name in self._receiver_acks and sequence > self._receiver_acks[name].sequence:
