@@ -8,8 +8,8 @@ from contextlib import suppress
 from time import thread_time
 from typing import NamedTuple
 
-from coterie.adapters.host_agent.protocol import monotonic
-from coterie.adapters.shared_node import REPLICATION_TIMEOUT_SECONDS
+from coterie.adapters.host_agent.protocol import Status, encode, encode_error, monotonic
+from coterie.node.write_acks import DISK_TIMEOUT_SECONDS, disk_timeout_error
 
 WRITE_DELAY_SECONDS = 0.025
 """How long the writes for which nobody waits may share a commit. A kill loses these writes."""
@@ -75,15 +75,15 @@ class CommitQueue:
             self._release(held, failure)
 
     def release_overdue(self, interval: float) -> None:
-        """Stop waiting for a hanging disk after the same time as any other write.
+        """Report an error for each write that has waited too long for a hanging disk.
 
         Call this every `interval` seconds. By a real clock, a save would be overdue after a pause
-        of the process, and be acknowledged before a healthy disk has had any time to sync it.
+        of the process, and would fail before a healthy disk has had any time to sync it.
         """
         self._running_seconds += interval
         for held in self._held.copy():
-            if self._running_seconds > held.since + REPLICATION_TIMEOUT_SECONDS:
-                self._release(held, None)
+            if self._running_seconds > held.since + DISK_TIMEOUT_SECONDS:
+                self._release(held, encode((Status.ERROR, encode_error(disk_timeout_error()), [])))
 
     def _release(self, held: Held, failure: bytes | None) -> None:
         # Only the thread that removes a response may send it.

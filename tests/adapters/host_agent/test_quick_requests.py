@@ -17,12 +17,12 @@ from coterie.adapters.host_agent.launch import Launch
 from coterie.adapters.host_agent.protocol import Channel, Status, decode_error, encode, monotonic
 from coterie.adapters.host_agent.server import Server, WarningQueue
 from coterie.adapters.host_agent.shared_memory import MemoryWriter
-from coterie.adapters.operations import forget_handles
+from coterie.adapters.operations import OPERATIONS, forget_handles
 from coterie.adapters.operations.mirror import Mirror
 from coterie.adapters.shared_node import _Shared
-from coterie.node import caller_commits, internal_api
+from coterie.node import caller_commits, internal_api, write_acks
 from coterie.node.coordination.handles import runtime_of
-from coterie.node.errors import DiskError, NodeError
+from coterie.node.errors import CallTimeout, DiskError, NodeError
 from coterie.node.storage.disk import Disk
 from coterie.node.threaded.base import run_in_node_thread
 from tests.adapters.host_agent.hosts import kill
@@ -143,7 +143,7 @@ def site(tmp_path, monkeypatch):
         monkeypatch.setattr(_Shared, name, None)
     # On a busy machine, these timeouts would send requests to other threads, or end their wait.
     monkeypatch.setattr(caller_commits, "LOCK_TIMEOUT_SECONDS", 60)
-    monkeypatch.setattr(commit_queue, "REPLICATION_TIMEOUT_SECONDS", 60)
+    monkeypatch.setattr(commit_queue, "DISK_TIMEOUT_SECONDS", 60)
     with ExitStack() as stack:
         yield Site(tmp_path, stack)
 
@@ -234,11 +234,20 @@ def test_commit_behind_a_borrower_has_the_writes_that_were_made_while_it_waited(
     assert run_in_node_thread(site.node, write_and_wait)
 
 
-def test_save_stops_waiting_for_a_hanging_disk(site, monkeypatch):
-    monkeypatch.setattr(commit_queue, "REPLICATION_TIMEOUT_SECONDS", 0.1)
+def test_save_fails_on_a_hanging_disk(site, monkeypatch):
+    monkeypatch.setattr(commit_queue, "DISK_TIMEOUT_SECONDS", 0.1)
     client = site.connect()
     site.stall_disk()
-    assert client(save("key"))
+    with pytest.raises(CallTimeout, match="has not synced"):
+        client(save("key"))
+
+
+def test_save_in_a_thread_fails_on_a_hanging_disk(site, monkeypatch):
+    monkeypatch.setattr(write_acks, "DISK_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(runtime_of(site.node).options, "is_host_agent", True)
+    site.stall_disk()
+    with pytest.raises(CallTimeout, match="has not synced"):
+        OPERATIONS["sessions.save"](*save("key")[1])
 
 
 def test_save_waits_for_a_healthy_disk_after_a_pause_of_the_agent(site, monkeypatch):
