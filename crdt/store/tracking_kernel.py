@@ -269,7 +269,7 @@ class TrackingKernel(Kernel):
         self.version += 1
 
     def _report_tracked(self, keys: Iterable[bytes]) -> None:
-        for key in keys:
+        for key in keys if self.tracked_prefixes else ():
             if key.startswith(self.tracked_prefixes):
                 self._on_tracked_change(key)
 

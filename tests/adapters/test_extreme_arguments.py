@@ -12,7 +12,7 @@ from tests.node.extreme_calls import surviving_pair
 ARGUMENTS = {
     "by": 1, "cull": 3, "data": b"data", "expected": 1, "hits": 1, "key": "key", "kind": "fixed",
     "lifetime": 60, "must_exist": None, "name": "name", "pattern": "*", "rate": 5, "seconds": 60,
-    "size": 2, "start": "", "ttl": 60, "value": 1,
+    "payload": 1, "size": 2, "start": "", "topic": "topic", "ttl": 60, "value": 1,
 }  # fmt: skip
 """A valid argument for each parameter name. An operation with another parameter fails the test."""
 

@@ -64,13 +64,18 @@ def test_write_to_full_pipe_does_not_block_and_counts_dropped_lines(
         stream.write(f"line {number}\n")
     assert not stream.drain(0.01)
     os.read(pipe[0], filled)
-    *lines, last = read(pipe[0], "stderr was not writable\n").splitlines()
+    assert stream.drain(10)
     stream.write("after it\n")
-    assert read(pipe[0], "after it\n") == "after it\n"
-    missing = re.search(r"WARNING (\d+) log lines were dropped", last)
-    assert missing is not None
-    assert lines == [f"line {number}" for number in range(500 - int(missing[1]))]
-    assert lines
+    *lines, last = read(pipe[0], "after it\n").splitlines()
+    assert (lines[0], last) == ("line 0", "after it")
+    assert lines[-1].endswith("stderr was not writable")
+    # There are two gaps if the writer thread first ran when the queue was already full.
+    number = 0
+    for line in lines:
+        missing = re.search(r"WARNING (\d+) log lines were dropped", line)
+        assert missing is not None or line == f"line {number}"
+        number += 1 if missing is None else int(missing[1])
+    assert number == 500
 
 
 def test_failed_writes_are_reported_once_writing_succeeds(

@@ -5,6 +5,8 @@ import re
 import shutil
 from pathlib import Path
 
+from coterie import BlockingNode, Config
+from coterie.agent import attach
 from tests.agent.clusters import ready_agents
 from tests.cli.running import run, run_ok, run_reporting
 from tests.waiting import until
@@ -18,12 +20,13 @@ RECIPES = {
 }
 
 
-def test_each_recipe_recovers_from_its_accident(capsys, monkeypatch, tmp_path):
+def test_each_recipe_recovers_from_its_accident(application, capsys, monkeypatch, tmp_path):
     remaining = dict(RECIPES)
 
     def follow(heading):
         for command in remaining.pop(heading):
-            assert run(*command.split()) == 0, capsys.readouterr()
+            words = [application if word == "shop" else word for word in command.split()]
+            assert run(*words) == 0, capsys.readouterr()
         return capsys.readouterr().err
 
     def coterie(command):
@@ -82,4 +85,10 @@ def test_each_recipe_recovers_from_its_accident(capsys, monkeypatch, tmp_path):
         assert "1 in 'orders'" in output
         assert "1 added" in output
         assert (coterie("map get prices milk"), coterie("map get orders ann")) == ("5", "1")
+
+    monkeypatch.delenv("COTERIE_AGENT")
+    with BlockingNode(Config.local(application)) as node:
+        attach(node)
+        follow("Sessions and cached objects")
+        assert node.map("prices")["rice"] == 4
     assert not remaining
