@@ -207,8 +207,14 @@ class CacheTracker:
         cache.misses += misses
         for key in keys:
             full_key = cache.prefix + encode_key(key)
-            if cache.promote(full_key, unless_recent=True):
+            if cache.promote(full_key, unless_recent=True) and self._may_evict_soon(cache):
                 self._reports.add(full_key)
+
+    def _may_evict_soon(self, cache: CacheUsage) -> bool:
+        """Return whether reads are worth reporting. Reports can double the cost of a request."""
+        limits = (cache.entries, cache.max_entries), (cache.bytes, cache.max_bytes)
+        is_half_full = any(limit is not None and 2 * used >= limit for used, limit in limits)
+        return is_half_full or self._store.limits is not None
 
     def _on_remote_read(self, key: bytes) -> None:
         cache = self._by_prefix.get(key[:MAP_PREFIX_BYTES]) or self._by_prefix.get(_section_of(key))

@@ -275,6 +275,18 @@ def test_read_on_another_member_spares_an_entry_without_a_write_or_an_event(serv
         assert cache.get_many("page-0", "page-1") == ["text", None]
 
 
+def test_reads_of_a_cache_that_is_far_from_its_limit_are_not_reported(serve, monkeypatch):
+    with cluster("ab") as (a, _):
+        reported = []
+        reports = internal_api.runtime_of(serve(a)).cache_tracker._reports
+        monkeypatch.setattr(reports, "add", reported.append)
+        cache = CoterieCache("pages", threshold=100)
+        for count, expected in (49, 0), (50, 1):
+            fill(cache, count, "text")
+            assert cache.get("page-0") == "text"
+            assert len(reported) == expected
+
+
 def test_hit_rate_is_close_to_that_of_an_exact_lru(start):
     start()
     size, exact, exact_hits, hits = 100, OrderedDict(), 0, 0
