@@ -1,4 +1,4 @@
-"""A FastAPI service for several hosts, which docs/how-to/production.md explains.
+"""A FastAPI service for several hosts, which docs/guide/production.md explains.
 
 pip install ".[agent,typed]" fastapi uvicorn
 export SHOP_HOSTS=10.0.0.1,10.0.0.2,10.0.0.3 SHOP_SECRET_FILE=secret SHOP_DATA_DIR=/var/lib/shop

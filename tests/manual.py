@@ -9,7 +9,7 @@ ROOT = Path(__file__).parent.parent
 SINGLE_PROGRAM_PAGES = {
     "docs/how-to/caches.md",
     "docs/reference/node.md",
-    "docs/tutorials/first-cluster.md",
+    "docs/guide/first-cluster.md",
 }
 """Pages whose Python blocks run together as one program."""
 

@@ -18,7 +18,7 @@ EXAMPLE = ROOT / "examples" / "production.py"
 
 def test_guide_shows_the_example():
     code = EXAMPLE.read_text("utf-8").partition('"""\n\n')[2]
-    assert f"```python\n{code}```" in (ROOT / "docs/how-to/production.md").read_text("utf-8")
+    assert f"```python\n{code}```" in (ROOT / "docs/guide/production.md").read_text("utf-8")
 
 
 def test_service_runs_in_the_simulator(simulated_cluster):

@@ -1,4 +1,4 @@
-"""Follows docs/how-to/production.md on three hosts. Run it in an empty network namespace.
+"""Follows docs/guide/production.md on three hosts. Run it in an empty network namespace.
 
 The arguments are a directory with `production.py`, and the name of the application.
 """

@@ -1,4 +1,4 @@
-"""Tests of common third-party clients, configured as in `docs/how-to/consul.md`.
+"""Tests of common third-party clients, configured as in `docs/how-to/service-discovery.md`.
 
 A service has one instance on each of three agents, and every client queries the first agent. The
 clients share a single scenario because each takes seconds to start.
@@ -27,7 +27,7 @@ from tests.ports import reserve_port, reserve_ports
 from tests.programs import need
 from tests.waiting import eventually
 
-PAGE = Path(__file__).parents[3] / "docs" / "how-to" / "consul.md"
+PAGE = Path(__file__).parents[3] / "docs" / "how-to" / "service-discovery.md"
 NAMES = "abc"
 CONVERGENCE_TIMEOUT_SECONDS = 40.0
 """Maximum time for a client to see a change on a busy host. Traefik retries an unresponsive agent
