@@ -17,7 +17,7 @@ from typing import Any
 import msgpack
 
 from coterie.agent.client import AgentProblemError, Client
-from coterie.node.initial_data import InitialDataMissing, retry_while_starting
+from coterie.node.concurrency.initial_data import InitialDataMissing, retry_while_starting
 
 DECLARING_METHODS = frozenset({"put", "add", "begin"})
 """The calls that may add an entry, and therefore carry the declaration of the cache."""

@@ -33,7 +33,7 @@ from coterie.adapters.shared_node import given_agent
 from coterie.adapters.topics import Topic, log_failure
 from coterie.crdt import CrdtError
 from coterie.crdt.core.values import pack, unpack
-from coterie.node.initial_data import may_block
+from coterie.node.concurrency.initial_data import may_block
 
 log = logging.getLogger("coterie")
 

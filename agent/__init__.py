@@ -20,7 +20,7 @@ else:
         try:
             return _import_lazily("coterie.agent.embedded").attach
         except ModuleNotFoundError as error:
-            from coterie.node.hints import install_command
+            from coterie.node.logs.hints import install_command
 
             text = f"attach requires {error.name}; try: {install_command('agent')}"
             raise ModuleNotFoundError(text, name=error.name) from None

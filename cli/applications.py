@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from coterie.agent.client import AgentSilentError, AgentUnreachableError, Client
+from coterie.node.configuration.user_files import read_bytes
 from coterie.node.local_group.runtime_dirs import (
     api_sockets,
     group_directories,
     is_private,
     network_namespace,
 )
-from coterie.node.user_files import read_bytes
 
 PROBE_TIMEOUT_SECONDS = 1.0
 

@@ -148,7 +148,7 @@ def report_missing_module(error: ModuleNotFoundError) -> int:
     package = (error.name or "coterie").partition(".")[0]
     if package == "coterie":
         raise error
-    from coterie.node.hints import REQUIREMENTS, install_command
+    from coterie.node.logs.hints import REQUIREMENTS, install_command
 
     distribution = DISTRIBUTIONS.get(package, package.replace("_", "-"))
     what, command = "coterie is only partly installed", f"pip install {distribution}"

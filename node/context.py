@@ -11,11 +11,11 @@ from typing import ParamSpec, Protocol, TypeVar
 from coterie import gossip
 from coterie.node.concurrency.node_lock import NodeLock
 from coterie.node.configuration.config import Config
-from coterie.node.driver import Driver
+from coterie.node.driver.driver import Driver
+from coterie.node.events.subscribers import Subscribers
 from coterie.node.messaging import Messaging
 from coterie.node.storage.disk import Disk
 from coterie.node.storage.shard_calls import ShardCalls
-from coterie.node.subscribers import Subscribers
 from coterie.node.system import System
 
 POLL_SECONDS = 0.1

@@ -21,7 +21,7 @@ NEXT = {
         # not know.
         "return SESSION_KEY_PREFIX + public": "return SESSION_KEY_PREFIX + public + b'later'",
     },
-    "gossip/dispatch.py": {
+    "gossip/inbound/dispatch.py": {
         "    wire.Nack:": "    wire.Later: lambda *_: None,\n    wire.Nack:",
     },
     "gossip/probing/prober.py": {

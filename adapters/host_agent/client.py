@@ -47,12 +47,17 @@ from coterie.adapters.host_agent.protocol import (
 )
 from coterie.adapters.host_agent.settings import embedded_config
 from coterie.adapters.host_agent.shared_memory import open_reader
+from coterie.node.concurrency.initial_data import may_block
 from coterie.node.configuration.config import Config
 from coterie.node.errors import ConfigError, NodeError, StartError, TransientConfigError
-from coterie.node.initial_data import may_block
 from coterie.node.logs.events import log_event
-from coterie.node.process_family import Role, as_service_user, current_fork, when_worker_is_set_up
 from coterie.node.storage.file_owners import ROOT, describe_user
+from coterie.node.threaded.process_family import (
+    Role,
+    as_service_user,
+    current_fork,
+    when_worker_is_set_up,
+)
 from coterie.node.unix import register_at_fork
 
 RETRY_INTERVAL_SECONDS = 0.02

@@ -9,7 +9,7 @@ from time import thread_time
 from typing import NamedTuple
 
 from coterie.adapters.host_agent.protocol import Status, encode, encode_error, monotonic
-from coterie.node.write_acks import DISK_TIMEOUT_SECONDS, disk_timeout_error
+from coterie.node.operations.write_acks import DISK_TIMEOUT_SECONDS, disk_timeout_error
 
 WRITE_DELAY_SECONDS = 0.025
 """How long the writes for which nobody waits may share a commit. A kill loses these writes."""

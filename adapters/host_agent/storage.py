@@ -14,8 +14,8 @@ from coterie.adapters.host_agent import files
 from coterie.adapters.host_agent.launch import Launch
 from coterie.adapters.host_agent.protocol import monotonic
 from coterie.node import BlockingNode, NodeError, internal_api
+from coterie.node.configuration.user_files import read_bytes
 from coterie.node.logs.events import log_event
-from coterie.node.user_files import read_bytes
 
 log = logging.getLogger("coterie")
 

@@ -20,9 +20,9 @@ from coterie.adapters.operations.mirror import Mirror
 from coterie.adapters.operations.sharded_cache import ShardedCache
 from coterie.adapters.shared_node import SharedNode, find_entry, replicated_writes, started_node
 from coterie.node import internal_api
-from coterie.node.cache_tracker import Declaration
+from coterie.node.caches.cache_tracker import Declaration
+from coterie.node.concurrency.initial_data import may_block
 from coterie.node.coordination.replicated_cache import ReplicatedCache
-from coterie.node.initial_data import may_block
 from coterie.node.threaded.base import run_in_node_thread
 
 QUICK_METHODS = {"get", "find", "ttl", "put", "add", "replace", "touch", "delete"}

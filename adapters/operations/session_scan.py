@@ -8,7 +8,7 @@ from typing import Any
 from coterie.adapters.operations.sessions import find
 from coterie.adapters.shared_node import started_node
 from coterie.node import internal_api
-from coterie.node.initial_data import retry_while_starting
+from coterie.node.concurrency.initial_data import retry_while_starting
 
 PAGE_SESSIONS = 200
 

@@ -17,7 +17,7 @@ from coterie.agent.grpc.framing import GrpcError, GrpcErrorResponse, Status, is_
 from coterie.agent.http.requests.bodies import read_body
 from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.routing import AuthorizedRoute, Endpoint, RequiredScope
-from coterie.node.hints import install_command
+from coterie.node.logs.hints import install_command
 from coterie.node.node import Node
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.routing import Resource, route
 from coterie.agent.http.requests.schemas import DURATION, array_of, described, fields, only_fields
 from coterie.node.errors import NodeClosed, NodeError, SyncTimeout
-from coterie.node.keyring import CONFIRM_TIMEOUT_SECONDS
+from coterie.node.operations.keyring import CONFIRM_TIMEOUT_SECONDS
 
 SECRET = fields(id=str, members=array_of(str), settings=array_of(str))
 

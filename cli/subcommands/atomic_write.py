@@ -7,9 +7,9 @@ import os
 from pathlib import Path
 
 from coterie.cli import signals
+from coterie.node.configuration.user_files import MAX_FILE_BYTES, read_bytes
 from coterie.node.errors import NodeError
 from coterie.node.storage.atomic_file import AtomicFile, sync_file
-from coterie.node.user_files import MAX_FILE_BYTES, read_bytes
 
 NEW_FILE_MODE = 0o644
 

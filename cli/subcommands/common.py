@@ -11,8 +11,8 @@ from typing import Any
 from coterie.agent.client import DEFAULT_AGENT, AgentProblemError, Client
 from coterie.cli.output import COLOR_MODES, is_terminal, print_json, print_table, printable
 from coterie.node.configuration.durations import duration_seconds
+from coterie.node.configuration.user_files import expand_home, read_text
 from coterie.node.errors import NodeError
-from coterie.node.user_files import expand_home, read_text
 
 # The real type is private to argparse.
 Subparsers = Any

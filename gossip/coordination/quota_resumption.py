@@ -39,7 +39,7 @@ from typing import NamedTuple
 
 from coterie.crdt import CrdtError
 from coterie.crdt.core.values import pack, unpack
-from coterie.gossip.cluster_clock import ClusterClock
+from coterie.gossip.clock.cluster_clock import ClusterClock
 from coterie.gossip.member import REPLICA_BYTES, Claim
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.persistence import Persistence

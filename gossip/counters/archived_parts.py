@@ -45,8 +45,8 @@ from coterie.crdt.maintenance.part_archive import (
     merge_totals,
 )
 from coterie.crdt.store.formats import counter_part
-from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.support.internal_maps import InternalMaps
 from coterie.gossip.timing import MILLISECOND, SECOND
 
 ARCHIVE_DELAY_NS = 60 * SECOND

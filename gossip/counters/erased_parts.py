@@ -26,8 +26,8 @@ from coterie.crdt import CausalContext, Store
 from coterie.crdt.core.lanes import SEPARATOR, LaneWriter, lane_of
 from coterie.crdt.maintenance.erasure import ERASED_PARTS, parse_totals, restore_tombstone
 from coterie.crdt.store.formats import counter_part
-from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.support.internal_maps import InternalMaps
 from coterie.gossip.timing import MILLISECOND
 
 MAX_CHECKED_KEYS_PER_SLICE = 2000

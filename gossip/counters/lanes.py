@@ -66,10 +66,10 @@ from coterie.crdt.core.values import Value, pack
 from coterie.gossip.counters.archived_parts import ArchivedParts
 from coterie.gossip.counters.erased_parts import ErasedParts
 from coterie.gossip.identity import directory_id
-from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import Claim, has_disk, replica_name
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.rpc import Responder, Rpc
+from coterie.gossip.support.internal_maps import InternalMaps
 from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.wire.rpc_kinds import RpcKind
 

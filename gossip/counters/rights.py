@@ -38,9 +38,9 @@ from coterie.crdt import BoundedCounter, CrdtError, Store
 from coterie.crdt.core.expiry import MAX_TTL_SECONDS
 from coterie.crdt.core.keys import encode_component, encode_key
 from coterie.crdt.core.paths import leaf_type
-from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import Claim, State, replica_name
 from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.support.internal_maps import InternalMaps
 from coterie.gossip.timing import MILLISECOND, SECOND
 
 MAX_SCANNED_VALUES_PER_SLICE = 64

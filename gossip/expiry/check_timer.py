@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coterie.gossip.timers import Action, TimerScope
+from coterie.gossip.support.timers import Action, TimerScope
 from coterie.gossip.timing import MILLISECOND, SECOND
 
 TAKEOVER_DELAY_NS = 5 * SECOND

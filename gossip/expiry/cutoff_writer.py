@@ -36,7 +36,7 @@ from __future__ import annotations
 from coterie.crdt import Store
 from coterie.crdt.core.clock import MAX_TIMESTAMP
 from coterie.crdt.core.fragment import PAYLOAD, STAMP, Entry, NewWrite, Write
-from coterie.gossip.clock_estimates import MIN_CLOCK_STEP_NS
+from coterie.gossip.clock.clock_estimates import MIN_CLOCK_STEP_NS
 from coterie.gossip.timing import MILLISECOND
 
 from .cutoffs import Cutoff, Cutoffs, expired_writes, merge_cutoffs

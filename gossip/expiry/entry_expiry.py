@@ -1,6 +1,6 @@
 """Expires entries that have a TTL. Every member does so independently, without any messages.
 
-`coterie.crdt.core.expiry` defines the rules, and `coterie.gossip.cluster_clock` provides the time.
+`coterie.crdt.core.expiry` defines the rules, and `coterie.gossip.clock` provides the time.
 This module runs the timer. It works in slices, so even a million entries that expire together block
 the member for only a few milliseconds at a time.
 
@@ -43,11 +43,11 @@ from coterie.crdt.core.expiry import EXPIRY_UNIT_NS
 from coterie.crdt.core.fragment import Payload, dot_of
 from coterie.crdt.core.values import is_expiring
 from coterie.crdt.store.cache_entries import CacheEntries
-from coterie.gossip.clock_estimates import MIN_CLOCK_STEP_NS
-from coterie.gossip.cluster_clock import CORRECTION_PERIOD_NS, ClusterClock
-from coterie.gossip.timers import Timers
+from coterie.gossip.clock.clock_estimates import MIN_CLOCK_STEP_NS
+from coterie.gossip.clock.cluster_clock import CORRECTION_PERIOD_NS, ClusterClock
+from coterie.gossip.support.timers import Timers
+from coterie.gossip.support.work_pacer import WorkPacer
 from coterie.gossip.timing import MILLISECOND, SECOND
-from coterie.gossip.work_pacer import WorkPacer
 
 MAX_EXPIRED_KEYS_PER_SLICE = 200
 """Maximum number of keys to process in one slice, which takes a few milliseconds."""

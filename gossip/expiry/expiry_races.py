@@ -17,7 +17,7 @@ from collections import OrderedDict
 from itertools import chain
 
 from coterie.crdt import Store
-from coterie.gossip.timers import Timers
+from coterie.gossip.support.timers import Timers
 from coterie.gossip.timing import SECOND
 
 from .deadlines import data_prefix

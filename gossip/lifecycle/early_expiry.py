@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from coterie.crdt import Store
-from coterie.gossip.cluster_clock import ClusterClock
+from coterie.gossip.clock.cluster_clock import ClusterClock
 from coterie.gossip.expiry.entry_expiry import EntryExpiry
 from coterie.gossip.member import has_disk
 from coterie.gossip.peer_context import PeerContext

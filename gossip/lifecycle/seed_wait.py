@@ -27,7 +27,7 @@ from enum import Enum, auto
 
 from coterie.gossip.member import Address
 from coterie.gossip.members.reconnect import JOIN_TIMEOUT_NS
-from coterie.gossip.timers import Action, Timers
+from coterie.gossip.support.timers import Action, Timers
 from coterie.gossip.timing import SECOND
 
 SEED_WAIT_NS = 3 * SECOND // 2

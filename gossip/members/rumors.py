@@ -14,7 +14,7 @@ from itertools import islice
 
 from sortedcontainers import SortedDict
 
-from coterie.gossip.hooks import PendingWork
+from coterie.gossip.support.hooks import PendingWork
 
 MAX_SCANNED_RUMORS = 64
 """Maximum number of queued rumors that are considered for each datagram."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from math import dist, hypot
 
-from coterie.gossip.cluster_clock import Reading
+from coterie.gossip.clock.cluster_clock import Reading
 from coterie.gossip.latency.coordinates import Coordinate, distance
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.wire.messages import Position, encode_position

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from coterie.crdt import Store
 from coterie.crdt.core.values import Value
-from coterie.gossip.cluster_clock import ClusterClock
-from coterie.gossip.internal_maps import InternalMaps
+from coterie.gossip.clock.cluster_clock import ClusterClock
 from coterie.gossip.member import FAILED, LEFT, Claim, has_disk
 from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.support.internal_maps import InternalMaps
 from coterie.gossip.timing import SECOND
 
 from .absences import is_publisher

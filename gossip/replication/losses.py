@@ -9,9 +9,9 @@ if the witnesses have been replaced since.
 from __future__ import annotations
 
 from coterie.crdt import Store
-from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.replication.absences import is_publisher
+from coterie.gossip.support.internal_maps import InternalMaps
 
 LOSSES_MAP = "losses"
 

@@ -19,11 +19,11 @@ from collections.abc import Callable, Collection
 from coterie.crdt import CausalContext, Store
 from coterie.gossip.expiry.entry_expiry import EntryExpiry
 from coterie.gossip.expiry.name_expiry import NameExpiry
-from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import Claim
 from coterie.gossip.members.reconnect import Reconnect
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.rpc import Rpc
+from coterie.gossip.support.internal_maps import InternalMaps
 
 from .absences import Absences
 from .ack_client import AckClient

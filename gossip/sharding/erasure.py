@@ -21,8 +21,8 @@ from typing import NamedTuple
 from coterie.crdt import Store
 from coterie.crdt.core.expiry import MAX_TTL_SECONDS
 from coterie.crdt.core.keys import encode_key
-from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.support.internal_maps import InternalMaps
 from coterie.gossip.timing import SECOND
 
 from .coordinator import ShardCoordinator

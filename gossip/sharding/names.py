@@ -13,7 +13,7 @@ from coterie.crdt import LWWMap, Store
 from coterie.crdt.core.keys import decode_key, encode_key, escape
 from coterie.crdt.core.paths import section
 from coterie.crdt.store.store import INTERNAL
-from coterie.gossip.internal_maps import InternalMaps
+from coterie.gossip.support.internal_maps import InternalMaps
 
 HASH_BYTES = 8
 

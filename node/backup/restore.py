@@ -32,9 +32,9 @@ from coterie.gossip.restore.report import RestoreReport, Tally
 from coterie.node.backup.backup import damaged, read_chunks, verify
 from coterie.node.backup.sharded_restore import ShardRestore
 from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
+from coterie.node.configuration.observers import require_service
 from coterie.node.data.pickle_policy import is_unpickled
 from coterie.node.errors import BackupError
-from coterie.node.observers import require_service
 from coterie.node.storage.shard_calls import ShardCalls
 
 RANGE_SYNC_POLL_SECONDS = 0.05

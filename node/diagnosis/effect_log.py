@@ -21,7 +21,7 @@ from coterie.node.diagnosis.warning_messages import (
     format_warning,
     port_hint,
 )
-from coterie.node.hints import add_options_to_hints
+from coterie.node.logs.hints import add_options_to_hints
 from coterie.node.logs.members import MAJOR_EVENTS, log_member_event
 from coterie.node.startup.options import StartOptions
 from coterie.node.startup.resources import Resources

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import trio
 
+from coterie.node.configuration.user_files import read_bytes
 from coterie.node.network.seeds import Resolver
-from coterie.node.user_files import read_bytes
 
 HOSTS_FILE = Path("/etc/hosts")
 """The hosts file, which system resolvers also consult first."""

@@ -29,6 +29,7 @@ from coterie.gossip.lifecycle.seed_wait import SEED_WAIT_NS
 from coterie.gossip.roster import Process
 from coterie.gossip.wire.user_messages import MAX_TIMEOUT_MS
 from coterie.node.configuration.durations import NS
+from coterie.node.configuration.observers import require_service
 from coterie.node.context import POLL_SECONDS, NodeContext
 from coterie.node.erasure.keys import is_sharded, recovered_keys, store_keys
 from coterie.node.erasure.protocol import (
@@ -41,7 +42,6 @@ from coterie.node.erasure.protocol import (
 )
 from coterie.node.erasure.sharded import ShardedErasure, collect_responses
 from coterie.node.erasure.target import ErasureTarget
-from coterie.node.observers import require_service
 from coterie.node.startup.data_wait import wait_for_initial_data
 
 FIRST_RETRY_DELAY_SECONDS = 0.1

@@ -23,9 +23,9 @@ import trio
 
 from coterie.node.concurrency.node_lock import uninterrupted
 from coterie.node.configuration.key_derivation import as_key
+from coterie.node.configuration.user_files import read_bytes
 from coterie.node.local_group.slots import STARTUP_LOCK_TIMEOUT_SECONDS, LockDirectory, Secret
 from coterie.node.storage.encryption import DiskKey, find_key
-from coterie.node.user_files import read_bytes
 
 SECRETS_FILE = "secrets"
 FILE_BYTES = 512

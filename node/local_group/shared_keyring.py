@@ -18,8 +18,8 @@ from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
 
 from coterie.gossip import Address
+from coterie.node.configuration.user_files import read_bytes
 from coterie.node.local_group.runtime_dirs import network_namespace
-from coterie.node.user_files import read_bytes
 
 
 class SharedKeyring:

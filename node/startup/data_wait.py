@@ -20,12 +20,12 @@ import trio
 
 from coterie import gossip
 from coterie.gossip.counters.lanes import LANE_TIMEOUT_NS
-from coterie.node import observers
+from coterie.node.concurrency.initial_data import MAX_START_WAIT_SECONDS, InitialDataMissing
 from coterie.node.concurrency.node_lock import uninterrupted
+from coterie.node.configuration import observers
 from coterie.node.configuration.durations import NS, setting_seconds
 from coterie.node.context import NodeContext
 from coterie.node.errors import NodeClosed
-from coterie.node.initial_data import MAX_START_WAIT_SECONDS, InitialDataMissing
 from coterie.node.logs.events import log_event
 from coterie.node.startup.local_startup import LocalStartup
 from coterie.node.startup.options import StartOptions

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coterie.node import observers
+from coterie.node.configuration import observers
 from coterie.node.configuration.config import Config
 
 

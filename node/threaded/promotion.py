@@ -32,8 +32,8 @@ from coterie.node.coordination.handles import runtime_of
 from coterie.node.errors import SyncTimeout
 from coterie.node.network.addresses import format_addresses
 from coterie.node.node import Node
+from coterie.node.operations.write_acks import wait_until_replicated
 from coterie.node.runtime import Runtime
-from coterie.node.write_acks import wait_until_replicated
 
 STORED_DATA_TIMEOUT_SECONDS = 5.0
 """How long a start waits for the data that the storage member has loaded."""

@@ -32,13 +32,12 @@ from threading import Thread
 
 from coterie.crdt.core.locks import RLock
 from coterie.gossip import Address
-from coterie.node import process_family
 from coterie.node.messaging import Answerer
-from coterie.node.process_family import Role
-from coterie.node.threaded import fork_server
+from coterie.node.threaded import fork_server, process_family
 from coterie.node.threaded.base import ThreadedNodeBase
 from coterie.node.threaded.forks import Siblings
 from coterie.node.threaded.process import leave_at_exit, reject_green_threads
+from coterie.node.threaded.process_family import Role
 from coterie.node.threaded.query_handlers import in_worker_thread
 from coterie.node.threaded.thread import left_error
 

@@ -18,8 +18,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from coterie.gossip import Peer
-from coterie.gossip.clock_estimates import MIN_CLOCK_STEP_NS
-from coterie.gossip.cluster_clock import TRUSTED_AFTER_NS
+from coterie.gossip.clock.clock_estimates import MIN_CLOCK_STEP_NS
+from coterie.gossip.clock.cluster_clock import TRUSTED_AFTER_NS
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.processes import Process

@@ -43,7 +43,7 @@ from coterie.crdt.core.fragment import Entry, Write, dot_of, union
 from coterie.crdt.core.values import DELETED, expiry_of, is_expiring
 from coterie.crdt.store.store import parse_key
 from coterie.gossip import Peer
-from coterie.gossip.commit_scheduler import MAX_COMMIT_DELAY_NS
+from coterie.gossip.wiring.commit_scheduler import MAX_COMMIT_DELAY_NS
 from coterie.sim.environment.clocks import WALL_CLOCK_START_NS
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host

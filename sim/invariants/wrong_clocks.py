@@ -20,8 +20,8 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from coterie.crdt.core.clock import MAX_DRIFT_NS
-from coterie.gossip.clock_estimates import MIN_CLOCK_STEP_NS
-from coterie.gossip.cluster_clock import SUSPEND_THRESHOLD_NS
+from coterie.gossip.clock.clock_estimates import MIN_CLOCK_STEP_NS
+from coterie.gossip.clock.cluster_clock import SUSPEND_THRESHOLD_NS
 from coterie.gossip.member import State
 from coterie.sim.environment.clocks import WALL_CLOCK_START_NS
 from coterie.sim.environment.event_queue import SECOND

@@ -16,7 +16,9 @@ from coterie.adapters.shared_node import _Shared, shared_node
 from coterie.agent import attach
 from coterie.agent.http import caches
 from coterie.cli.applications import find_socket
-from coterie.node import NodeError, initial_data, write_acks
+from coterie.node import NodeError
+from coterie.node.concurrency import initial_data
+from coterie.node.operations import write_acks
 from tests.node.sharded_cluster import member, on_peer, settle
 from tests.node.stalled_start import join_source, limit_wait, stalled_downloads
 from tests.node.workers import clean_up

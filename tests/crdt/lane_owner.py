@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 from coterie.crdt import HybridClock, Store
 from coterie.gossip.counters.lanes import Lanes
-from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.lifecycle.saved_state import key_ranges
 from coterie.gossip.member import DURABLE_FLAG, REPLICA_BYTES
+from coterie.gossip.support.internal_maps import InternalMaps
 from coterie.gossip.timing import Timing
 
 

@@ -9,7 +9,7 @@ from coterie.gossip import Address, MemberEvent, Timing
 from coterie.gossip.latency.coordinates import Vivaldi
 from coterie.gossip.member import Claim, State
 from coterie.gossip.members.membership import Membership
-from coterie.gossip.timers import Timers
+from coterie.gossip.support.timers import Timers
 from tests.gossip.components import NullHooks
 from tests.gossip.virtual_network import (
     SECOND,

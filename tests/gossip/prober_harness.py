@@ -10,7 +10,7 @@ from coterie.gossip.member import Claim, Destination, Recipient, State
 from coterie.gossip.members.suspicion import Suspicion
 from coterie.gossip.probing.port_unreachable import PortUnreachableMatcher
 from coterie.gossip.probing.prober import Prober
-from coterie.gossip.timers import Timers
+from coterie.gossip.support.timers import Timers
 from coterie.gossip.wire.messages import Message, Nack
 from tests.gossip.components import NullHooks, new_membership, peer_context
 from tests.gossip.virtual_network import SECOND, WALL, accused, address_of, claim, identity

@@ -26,7 +26,7 @@ from coterie.node import (
     SyncTimeout,
     ValueChanged,
 )
-from coterie.node.driver import Driver
+from coterie.node.driver.driver import Driver
 from tests.node.trio_nodes import config, states
 from tests.waiting import eventually
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import pytest
 import trio
 
-from coterie.gossip.cluster_clock import TRUSTED_AFTER_NS
+from coterie.gossip.clock.cluster_clock import TRUSTED_AFTER_NS
 from coterie.gossip.sharding import shard_numbers
 from coterie.node import internal_api
 from coterie.sim.app import SimulatedCluster, run

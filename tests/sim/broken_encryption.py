@@ -16,7 +16,7 @@ from coterie.gossip.encryption.keyring_sync import KeyringSync
 from coterie.gossip.encryption.secure_channel import SecureChannel
 from coterie.gossip.encryption.sessions import Session, SessionTable
 from coterie.gossip.identity import Identity
-from coterie.gossip.inbox import Inbox
+from coterie.gossip.inbound.inbox import Inbox
 from coterie.gossip.member import Origin, Recipient
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.outbox import Outbox

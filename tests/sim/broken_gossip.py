@@ -16,7 +16,6 @@ from coterie.gossip import (
     MemberUpdated,
 )
 from coterie.gossip.encryption.secure_channel import SecureChannel
-from coterie.gossip.event_router import EventRouter
 from coterie.gossip.expiry.entry_expiry import EntryExpiry
 from coterie.gossip.latency.local_health import LocalHealth
 from coterie.gossip.member import Claim, State
@@ -35,6 +34,7 @@ from coterie.gossip.replication.pull_client import PullClient
 from coterie.gossip.timing import SECOND, Timing
 from coterie.gossip.wire import claims
 from coterie.gossip.wire.envelope import SESSION_FORM, Cipher
+from coterie.gossip.wiring.event_router import EventRouter
 
 
 def no_refutation(patch: Any) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from coterie.gossip import Peer
-from coterie.gossip.inbox import MAX_PREVIOUS_NAMES
+from coterie.gossip.inbound.inbox import MAX_PREVIOUS_NAMES
 from coterie.gossip.lifecycle.admission_requests import MAX_CACHED_CONTEXTS
 from coterie.gossip.lifecycle.auto_naming import MAX_CONFLICTS
 from coterie.gossip.member import MAX_MEMBERS

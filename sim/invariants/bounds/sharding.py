@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from coterie.gossip import Peer
-from coterie.gossip.cluster_clock import MAX_CLOCK_STEPS
+from coterie.gossip.clock.cluster_clock import MAX_CLOCK_STEPS
 from coterie.gossip.sharding.executor import MAX_PARKED_BYTES, MIN_PARKED_BYTES
 from coterie.gossip.sharding.operation_history import MAX_REMEMBERED_OPERATIONS
 from coterie.gossip.sharding.replica_lookup import MAX_WAITING_REQUESTS

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.gossip.coordination.ownership import OwnerSelection, Ownership
-from coterie.gossip.timers import Timers
+from coterie.gossip.support.timers import Timers
 from coterie.gossip.timing import Timing
 from coterie.gossip.wire.query_filter import where
 from tests.gossip.components import new_membership

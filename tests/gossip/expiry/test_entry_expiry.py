@@ -6,7 +6,7 @@ import pytest
 
 from coterie.crdt import LWWMap
 from coterie.crdt.store.formats import INTERNAL_KEY_PREFIX
-from coterie.gossip.cluster_clock import TRUSTED_AFTER_NS
+from coterie.gossip.clock.cluster_clock import TRUSTED_AFTER_NS
 from coterie.gossip.effects import OperatorWarning
 from coterie.gossip.expiry.entry_expiry import EXPIRED_RETENTION_NS, MAX_EXPIRED_KEYS_PER_SLICE
 from coterie.gossip.replication.range_sync_client import KEYS_PER_RANGE

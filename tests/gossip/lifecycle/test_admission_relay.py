@@ -6,7 +6,7 @@ import pytest
 
 from coterie.gossip import Address
 from coterie.gossip.effects import OperatorWarning
-from coterie.gossip.rate_limit import REQUEST_BURST
+from coterie.gossip.support.rate_limit import REQUEST_BURST
 from coterie.gossip.wire.messages import (
     Ack,
     IndirectAdmission,

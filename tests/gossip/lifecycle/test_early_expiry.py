@@ -4,7 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from coterie.gossip import Timing, cluster_clock
+from coterie.gossip import Timing
+from coterie.gossip.clock import cluster_clock
 from coterie.gossip.timing import SECOND
 from tests.gossip.expiry.clusters import cluster, expire
 from tests.gossip.virtual_network import VirtualNetwork, address_of

@@ -10,7 +10,7 @@ from coterie.gossip.lifecycle.seed_wait import (
 )
 from coterie.gossip.member import Address
 from coterie.gossip.members.reconnect import JOIN_TIMEOUT_NS
-from coterie.gossip.timers import Timers
+from coterie.gossip.support.timers import Timers
 from coterie.gossip.timing import SECOND
 
 

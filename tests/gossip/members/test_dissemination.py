@@ -7,7 +7,7 @@ from typing import Any
 from coterie.gossip import Address, Timing
 from coterie.gossip.member import Claim, State
 from coterie.gossip.members.dissemination import URGENT_INTERVAL_NS, URGENT_ROUNDS, Dissemination
-from coterie.gossip.timers import Timers
+from coterie.gossip.support.timers import Timers
 from coterie.gossip.timing import MILLISECOND, SECOND
 from tests.gossip.components import new_membership, peer_context
 from tests.gossip.virtual_network import accused, address_of, claim, identity

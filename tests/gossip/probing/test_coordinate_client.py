@@ -14,7 +14,7 @@ from coterie.gossip.probing.coordinate_client import (
     RESEND_ACKS_PER_MEMBER,
     CoordinateClient,
 )
-from coterie.gossip.timers import Timers
+from coterie.gossip.support.timers import Timers
 from coterie.gossip.wire.messages import Ack, Position, Probe
 from tests.gossip.components import new_membership
 from tests.gossip.virtual_network import VirtualNetwork, address_of, claim, hashes, identity

@@ -13,7 +13,7 @@ from coterie.gossip import Timing
 from coterie.gossip.member import State
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.probing.probe_order import ROUND_MODULUS, ProbeOrder, _position
-from coterie.gossip.timers import Timers
+from coterie.gossip.support.timers import Timers
 from tests.gossip.components import new_membership
 from tests.gossip.virtual_network import claim, identity
 

@@ -255,7 +255,7 @@ async def test_icmp_error_does_not_drop_unrelated_datagrams(host: str, sock: soc
 @pytest.fixture
 def unlimited_drain(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lift the time limit of a drain, so that a busy host cannot cut it short."""
-    monkeypatch.setattr("coterie.node.driver.MAX_DRAIN_NS", 60_000_000_000)
+    monkeypatch.setattr("coterie.node.driver.driver.MAX_DRAIN_NS", 60_000_000_000)
 
 
 @pytest.mark.usefixtures("unlimited_drain")

@@ -11,7 +11,8 @@ import pytest
 import trio
 
 from coterie.gossip import Address
-from coterie.node import Config, ConfigError, MemberFailed, Node, turns
+from coterie.node import Config, ConfigError, MemberFailed, Node
+from coterie.node.driver import turns
 from coterie.node.network import udp
 from coterie.node.network.udp import (
     bind,

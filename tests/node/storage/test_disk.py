@@ -452,7 +452,7 @@ async def test_node_with_full_disk_leaves_and_keeps_committed_data(tmp_path):
 
 async def test_stalled_disk_is_logged_once_and_queues_no_records(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("coterie.node.storage.disk.SLOW_COMMIT_SECONDS", 0.2)
-    monkeypatch.setattr("coterie.gossip.commit_scheduler.COALESCE_INTERVAL_NS", 0)
+    monkeypatch.setattr("coterie.gossip.wiring.commit_scheduler.COALESCE_INTERVAL_NS", 0)
     async with Node(config("a", data_dir=tmp_path)) as node:
         await node.sync(acks=1, timeout=20)
         caplog.clear()

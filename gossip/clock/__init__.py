@@ -1,0 +1,1 @@
+"""The time on which the members agree, although their wall clocks differ."""

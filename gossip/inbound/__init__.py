@@ -1,0 +1,1 @@
+"""Decrypts each incoming datagram, and routes its messages to the protocol components."""

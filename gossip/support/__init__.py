@@ -1,0 +1,1 @@
+"""Facilities that all protocol components use, such as timers, hooks and random streams."""

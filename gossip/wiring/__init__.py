@@ -1,0 +1,1 @@
+"""Constructs the protocol components of a member, connects them, and runs their deferred work."""

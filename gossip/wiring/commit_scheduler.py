@@ -1,0 +1,125 @@
+"""Decides when a member emits its unsaved records, so that many updates share one commit.
+
+To *emit* records is to hand them to the *driver*, which performs all I/O. The driver writes them to
+disk in one atomic *commit*, and *confirms* the commit once it is durable. A *step* is one call from
+the driver into the protocol. A *push* sends recent local writes to other members.
+
+* Records are emitted at once when a callback waits for their commit, or when some of them come from
+  outside the store, as the member list does (`Persistence.waiters` and `Persistence.pending`).
+* The same holds when this member has written to an *internal* value, with which the protocol
+  coordinates members, or to a bounded counter. If a crash loses a decrement of a bounded counter,
+  the same amount can be spent again.
+* The member's other writes are emitted no later than their push.
+* Other members' writes, the counts of approximate rate limiters and the truncation of the log wait
+  for up to `MAX_COMMIT_DELAY_NS`.
+
+Every commit contains all unsaved records, so the disk holds a state that the member once had.
+"""
+
+from __future__ import annotations
+
+from coterie.crdt import BoundedCounter, Store
+from coterie.crdt.core.paths import leaf_type
+from coterie.crdt.store.formats import INTERNAL_KEY_PREFIX
+from coterie.gossip.coordination.rate_counters import COUNTS_KEY_PREFIX
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.persistence import Persistence
+from coterie.gossip.timing import MILLISECOND, SECOND
+
+MAX_COMMIT_DELAY_NS = 700 * MILLISECOND
+"""How long a change may wait for a commit. This leaves the disk time to save it within a second."""
+
+MAX_DELAYED_KEYS = 2000
+"""This many changed keys are emitted without delay, because encoding them holds the lock."""
+
+COALESCE_INTERVAL_NS = SECOND
+"""How often the unsaved changes are reduced to one per key while the disk is stalled."""
+
+TIMED_RECORDS_INTERVAL_NS = SECOND
+"""Minimum interval between the commits that include the timed records, such as the clock's."""
+
+
+class CommitScheduler:
+    """Emits the `Persist` effects of a peer."""
+
+    def __init__(self, shared: PeerContext, store: Store, persistence: Persistence) -> None:
+        self._timers = shared.timers.scope(CommitScheduler)
+        self._outbox = shared.outbox
+        self._store = store
+        self._persistence = persistence
+        self.is_disk_busy = False
+        """A driver may set this while it cannot start another commit. Changes then stay in the
+        store, where later writes replace them. Such a driver calls `emit` before each commit.
+        """
+        self._commit_at: int | None = None
+        """When the delayed changes are due. None if no change is known to be delayed."""
+        self._next_coalesce_at = self._next_timed_records_at = 0
+        self._has_own_writes = False
+        """Whether any of the unsaved updates must be emitted with its push."""
+        self._checked_counter = 0
+        """The counter of the latest local write that `on_write` has handled."""
+
+    def expect_confirmations(self) -> None:
+        """Declare that the driver confirms commits, before it has confirmed the first one."""
+        self._persistence.expects_confirmations = True
+
+    @property
+    def has_unsaved(self) -> bool:
+        """Whether `emit` would produce an effect."""
+        persistence = self._persistence
+        return bool(persistence.pending or persistence.waiters) or self._store.is_unsaved
+
+    def on_write(self) -> None:
+        """Request a commit if one of the latest local writes must not wait for its push."""
+        log = self._store.log.get(self._store.replica, {})
+        last = self._store.context.last(self._store.replica)
+        for key in map(log.get, range(self._checked_counter + 1, last + 1)):
+            if key and key.startswith(COUNTS_KEY_PREFIX):
+                continue
+            self._has_own_writes = True
+            if key and (key.startswith(INTERNAL_KEY_PREFIX) or leaf_type(key) is BoundedCounter):
+                self._persistence.commit_soon()
+        self._checked_counter = last
+        # A driver for an earlier release expects each write's records in the same step.
+        if not self._persistence.expects_confirmations:
+            self._persistence.commit_soon()
+
+    def finish_step(self, now: int, *, is_running: bool) -> None:
+        """Emit the unsaved records if they are due, or else schedule their commit."""
+        if self._has_own_writes and not self._store.queues.unsent:
+            self._persistence.commit_soon()
+        if not self._persistence.is_durable:
+            # Without a disk, this only discards the records.
+            self._persistence.take_effects(self._store)
+        elif not self.is_disk_busy and (not is_running or self._is_due(now)):
+            self.emit(now)
+        elif self._commit_at is None:
+            self.commit_by(now + MAX_COMMIT_DELAY_NS)
+        elif self.is_disk_busy and now >= self._next_coalesce_at:
+            self._next_coalesce_at = now + COALESCE_INTERVAL_NS
+            self._persistence.coalesce(self._store)
+
+    def commit_by(self, deadline: int) -> None:
+        """Make the unsaved changes due no later than `deadline`."""
+        if self._persistence.is_durable and (self._commit_at is None or deadline < self._commit_at):
+            self._commit_at = deadline
+            # The step in which this timer fires finds the changes due.
+            self._timers.set("commit", deadline, lambda _: None)
+
+    def emit(self, now: int) -> None:
+        """Emit all unsaved records."""
+        if now >= self._next_timed_records_at and self.has_unsaved:
+            self._next_timed_records_at = now + TIMED_RECORDS_INTERVAL_NS
+            self._persistence.save_timed_records(now)
+        self._outbox.effects += self._persistence.take_effects(self._store)
+        self._has_own_writes, self._commit_at = False, None
+        self._timers.stop("commit")
+        self._next_coalesce_at = now + COALESCE_INTERVAL_NS
+
+    def _is_due(self, now: int) -> bool:
+        persistence, store = self._persistence, self._store
+        if persistence.is_commit_requested or persistence.pending or persistence.waiters:
+            return True
+        is_overdue = self._commit_at is not None and now >= self._commit_at
+        is_large = len(store.queues.unsaved) >= MAX_DELAYED_KEYS
+        return is_overdue or is_large or not persistence.expects_confirmations

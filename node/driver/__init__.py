@@ -1,0 +1,1 @@
+"""Drives a `gossip.Peer` on a real socket, and decides when it runs."""

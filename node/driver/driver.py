@@ -1,0 +1,498 @@
+"""Drives a `gossip.Peer` on a real socket, under trio.
+
+The *peer* is the protocol's state machine, and performs no I/O. The driver passes it datagrams and
+the time, and performs the *effects* that it requests, such as `Transmit` and `Persist`.
+
+One task waits for the socket, and a second task waits for the peer's next deadline. Neither task
+holds protocol state; `gossip/__init__.py` describes what a peer requires of its driver. The socket
+is non-blocking and is always drained before timers fire, so a response that has arrived counts even
+if this process was paused past the deadline.
+
+Draining answers membership messages and only queues data. The data is then merged in short slices,
+with another drain after each slice, so a probe never waits for more than one slice.
+
+The peer's *backlog* is the received data that awaits its merge. A *flush* makes the peer process
+local changes, without running its timers. `FlushSchedule` calls `_flush` for an isolated change.
+If changes keep coming, it *delays* the flush, and the timer task's next wakeup includes the flush.
+
+A *turn* is one wakeup of the timer task. An application that writes a lot between two turns would
+outrun the peer's background work, such as expiry. The peer's `pacer` therefore measures the recent
+updates in `busy_slices`, which is 0 while the member is idle, and grants extra slices of work.
+`Turns` runs the `postponed_slices` that did not fit into the wakeup, and *extends* the turn after
+the application has run for a long time.
+
+The lock is `shared` if the node has its own thread. Its `starvation_guard` shortens the GIL's
+switch interval while other threads keep the driver from running.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import math
+from collections import Counter, deque
+from collections.abc import Callable
+from collections.abc import Set as AbstractSet
+from contextlib import suppress
+from functools import partial
+from socket import gaierror, socket
+from typing import Any, ParamSpec, TypeVar
+
+import trio
+
+from coterie.gossip import Address, Effect, Peer, Persist, Transmit
+from coterie.gossip.effects import RetryJoin
+from coterie.gossip.wire.envelope import MAX_DATAGRAM
+from coterie.node.concurrency.node_lock import NodeLock, uninterrupted
+from coterie.node.driver.address_warnings import AddressWarnings
+from coterie.node.driver.flush_schedule import FlushSchedule
+from coterie.node.driver.join_port_rotation import JoinPortRotator
+from coterie.node.driver.turns import Turns
+from coterie.node.logs.events import log_event
+from coterie.node.network.error_queue import errno_name
+from coterie.node.peer_clock import clock, to_trio_deadline
+from coterie.node.storage.disk import Disk
+from coterie.node.system import Socket, System
+
+log = logging.getLogger("coterie")
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+MAX_DATAGRAMS_PER_DRAIN = 256
+"""Maximum number of datagrams that are read before other tasks get to run."""
+
+MAX_DRAIN_NS = 10_000_000
+"""Maximum duration of a drain before other tasks and threads get to run."""
+
+MERGE_SLICE_NS = 5_000_000
+"""How long received data is merged before the socket is drained again."""
+
+MAX_CONSECUTIVE_DRAINS = 64
+"""Maximum number of drains before the timers run. Together they read more datagrams than the
+receive buffer holds, so a flood delays the timers but cannot starve them.
+"""
+
+DRAIN_STALL_NS = 10_000_000
+"""A drain that takes this long is repeated, because more datagrams may have arrived meanwhile."""
+
+INDEXING_INTERVAL_SECONDS = 0.02
+"""Interval between slices of the work that sorts and hashes new data ahead of the first read. A
+slice takes less time than this, which leaves most of the CPU to the application.
+"""
+
+NO_ROUTE_ERRNOS = (errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EINVAL)
+"""Errors that mean that the destination cannot be reached from the socket's address."""
+
+
+@uninterrupted
+class Driver:
+    """Connects one run of a peer to its socket, its timer and its disk.
+
+    Args:
+        blocked: Addresses whose datagrams are dropped in both directions. The caller may modify the
+            set later.
+        on_effect: Receives the effects that are meant for the application.
+    """
+
+    def __init__(
+        self,
+        peer: Peer,
+        system: System,
+        sock: Socket,
+        disk: Disk | None,
+        blocked: AbstractSet[Address],
+        on_effect: Callable[[Any], None],
+        lock: NodeLock,
+    ) -> None:
+        self.peer = peer
+        self._lock = lock
+        self.system = system
+        self.sock = sock
+        self.undelivered: Counter[str] = Counter()
+        """The number of datagrams that could not be sent or delivered, by error name."""
+        self._disk = disk
+        if disk is not None:
+            # The peer has loaded these records, and they may be large.
+            disk.recovered = {}
+            disk.source = self
+            peer.commits.expect_confirmations()
+        self._blocked = blocked
+        self._on_effect = on_effect
+        self._effects: deque[Effect] = deque()
+        """The effects that were taken from the peer, and have not been performed yet."""
+        self.join_port_rotator = JoinPortRotator(system, sock, self._on_join_response)
+        self._address_warnings = AddressWarnings(peer, system)
+        self._logged_address = peer.address
+        self._woken = trio.Event()
+        self._waiters: dict[trio.Event, Callable[[], bool]] = {}
+        """The events to set after a drain, each with the condition under which it is set."""
+        self._sleep = trio.CancelScope()
+        """The timer task's sleep. It ends no later than `_peer_deadline` and a delayed flush."""
+        self._peer_deadline: int | None = None
+        """Equals `peer.next_wake` after each call to `perform`."""
+        self._rtt = peer.components.membership.rtt
+        self._turns = Turns(
+            peer, lock, sock, drain_and_merge=self.drain, drain_and_wake=self._drain_and_wake
+        )
+        self.flushes = FlushSchedule(
+            peer, lock, flush=self._flush, wake_timer=self.wake, wake_timer_by=self._wake_by
+        )
+        self._flush_error: BaseException | None = None
+        """The error of a flush that ran outside the driver's tasks. The timer task raises it."""
+        self._awaiting_save: deque[int] = deque()
+        """The disk's `save_count` at each `Persist` effect that awaits confirmation, ascending."""
+        self._save_count_when_ready: int | None = None
+        """The disk's `save_count` when the peer became ready. None until then, and then fixed."""
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether all the data that the peer had when it became ready is on disk."""
+        count = self._save_count_when_ready
+        return self._disk is None or (count is not None and self._disk.has_saved(count))
+
+    @property
+    def has_effects(self) -> bool:
+        """Whether the peer has requested effects that have not been performed yet."""
+        return bool(self._effects or self.peer.components.outbox.effects)
+
+    async def run_receiver(self) -> None:
+        """Receive datagrams until cancelled."""
+        while True:
+            await self.system.readable(self.sock)
+            self.drain()
+            self.flushes.allow_immediate_flush()
+
+    async def run_timer(self) -> None:
+        """Wake the peer at each of its deadlines, until cancelled."""
+        self.flushes.on_timer_start()
+        if not self._lock.shared:
+            self._lock.starvation_guard.open()
+        try:
+            while True:
+                await self._sleep_until_due()
+                await self._wake_peer()
+        finally:
+            if not self._lock.shared:
+                self._lock.starvation_guard.close()
+            self.flushes.on_timer_stop()
+
+    async def _sleep_until_due(self) -> None:
+        self._peer_deadline = self.peer.next_wake
+        until = min(to_trio_deadline(self._peer_deadline), self.flushes.delayed_until)
+        if not self.peer.has_backlog and self.peer.do_idle_work():
+            until = min(until, trio.current_time() + INDEXING_INTERVAL_SECONDS)
+        with trio.move_on_at(until) as self._sleep:
+            await self._woken.wait()
+        if self._woken.is_set():
+            self._woken = trio.Event()
+        if self._flush_error is not None:
+            error, self._flush_error = self._flush_error, None
+            raise error
+
+    async def _wake_peer(self) -> None:
+        """Run the peer's timers, and then any extra work that a busy application has caused."""
+        now = clock()
+        pacer = self.peer.pacer
+        extension_ns = self._turns.extension_ns(now) if pacer.busy_slices else 0
+        # Only timers can declare a member unresponsive, so a wakeup that merely flushes writes does
+        # not need to drain the socket first.
+        if self.peer.is_due(now) or self.peer.has_backlog:
+            now = await self.drain_socket()
+        self.flushes.is_requested = False
+        self.apply(self.peer.wake, now)
+        has_extra_work = pacer.postponed_slices or extension_ns
+        if has_extra_work or pacer.busy_slices:
+            # Run the postponed slices and the extension, and start to time the application's work.
+            self._turns.finish(extension_ns)
+        if self.flushes.delayed_until != math.inf:
+            # `peer.wake` has included the delayed flush.
+            self.flushes.on_delayed_flush()
+
+    def _drain_and_wake(self) -> None:
+        """Drain the socket, and run the timers unless a response may still be unread."""
+        started_at = clock()
+        if self.drain(merges=False) and (now := clock()) - started_at < DRAIN_STALL_NS:
+            self.apply(self.peer.wake, now)
+
+    def wake(self) -> None:
+        """Make the timer task wake the peer."""
+        self._woken.set()
+
+    def _wake_by(self, deadline: float) -> None:
+        self._sleep.deadline = min(self._sleep.deadline, deadline)
+
+    def _flush(self) -> None:
+        self.flushes.is_requested = False
+        try:
+            self.apply(self.peer.flush, clock())
+        except BaseException as error:  # noqa: BLE001
+            # An exception in a callback of `run_sync_soon` would crash the whole trio loop.
+            self._flush_error = error
+            self.wake()
+
+    # The disk's `RecordSource`. Records reach the disk in three steps:
+    #
+    # 1. The peer *emits* its unsaved records as a `Persist` effect, and `perform` queues them on
+    #    the disk. `perform` also sets `is_disk_busy`, which makes the peer hold back further
+    #    records, so that repeated writes of a key replace each other in memory.
+    # 2. The disk calls `on_commit_start`, which collects the records that were held back.
+    # 3. The disk calls `on_committed`, which confirms the effects to the peer, oldest first.
+
+    def expect_commit(self, effect: Persist) -> None:
+        """Confirm `effect` once the records that the disk has received so far are durable."""
+        if effect.needs_confirmation and self._disk is not None:
+            self._awaiting_save.append(self._disk.save_count)
+
+    def has_unsaved(self) -> bool:
+        """Return whether the peer has records that it has not emitted."""
+        return self.peer.commits.has_unsaved
+
+    def on_commit_start(self) -> None:
+        """Add the peer's latest changes to the commit that is about to start."""
+        if self.has_unsaved():
+            self.apply(self.peer.commits.emit, clock())
+
+    def on_committed(self) -> None:
+        """Confirm the committed records to the peer, and let it emit further records."""
+        self.apply(self._confirm_commits, clock())
+        self.flushes.allow_immediate_flush()
+
+    def _confirm_commits(self, now: int) -> None:
+        disk = self._disk
+        assert disk is not None, "a commit without a disk"
+        while self._awaiting_save and disk.has_saved(self._awaiting_save[0]):
+            self._awaiting_save.popleft()
+            self.peer.confirm_persisted(now)
+        self.peer.commits.is_disk_busy = not disk.has_saved(disk.save_count)
+        if self.has_unsaved():
+            # Emit the records that were held back during the commit, or schedule them for later.
+            self.peer.commits.finish_step(now, is_running=self.peer.phase == "running")
+
+    # Datagrams and effects.
+
+    async def wait_for_datagrams(
+        self, timeout: float, until: Callable[[], bool] = lambda: True
+    ) -> None:
+        """Wait for a drain after which `until` returns True, or for at most `timeout` seconds.
+
+        `until` runs in the task that drains the socket, so it must not raise an exception.
+        """
+        event = trio.Event()
+        self._waiters[event] = until
+        try:
+            with trio.move_on_after(timeout):
+                await event.wait()
+        finally:
+            del self._waiters[event]
+
+    async def drain_socket(self) -> int:
+        """Process all datagrams that have arrived, and return the time at which to run the timers.
+
+        After the process was paused or the application blocked the event loop, the socket may be
+        full of responses. The returned time is read right after the last drain and must not be
+        refreshed: anything that arrives later must not count as overdue.
+        """
+        now = clock()
+        # A leaving member no longer detects failures, and a flood must not delay its exit.
+        for attempt in range(1 if self.peer.phase == "leaving" else MAX_CONSECUTIVE_DRAINS):
+            # Time only the drain. What arrived while other tasks ran is about to be read.
+            started_at = clock() if attempt else now
+            # Merge only once, so that a long backlog does not delay the timers.
+            is_empty = self.drain(merges=attempt == 0)
+            now = clock()
+            if is_empty and now - started_at < DRAIN_STALL_NS:
+                break
+            # Do not yield to a busy writer: the socket would fill again, and starve the timers.
+            if not is_empty and not self.peer.pacer.has_many_writes:
+                await trio.lowlevel.checkpoint()
+        return now
+
+    def apply(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call `function` in a critical section, then perform the peer's resulting effects."""
+        return self._run_step(self._apply, partial(function, *args, **kwargs))
+
+    def _run_step(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call `function` in a critical section, and watch for threads that monopolize the GIL."""
+        lock = self._lock
+        # A node with its own thread has a shared lock, which already watches that whole thread.
+        if lock.shared:
+            return lock.run_locked(function, *args, **kwargs)
+        lock.starvation_guard.on_work()
+        try:
+            return lock.run_locked(function, *args, **kwargs)
+        finally:
+            lock.starvation_guard.on_sleep()
+
+    def _apply(self, function: Callable[[], R]) -> R:
+        result = function()
+        self.perform()
+        return result
+
+    def drain(self, *, merges: bool = True) -> bool:
+        """Read up to `MAX_DATAGRAMS_PER_DRAIN` datagrams, and return whether the socket is empty.
+
+        If `merges` is true, also merge one slice of the received data.
+        """
+        is_empty = self._run_step(self._drain_and_merge if merges else self._drain)
+        if self.peer.has_backlog:
+            # The timer task merges the rest, alternating with the timers.
+            self._woken.set()
+        return is_empty
+
+    def _drain_and_merge(self) -> bool:
+        is_empty = self._drain()
+        if self.peer.has_backlog:
+            now = clock()
+            self.peer.process_backlog(now, lambda: clock() - now < MERGE_SLICE_NS)
+            self.perform()
+        for event, is_done in self._waiters.items():
+            if is_done():
+                event.set()
+        return is_empty
+
+    def _drain(self) -> bool:
+        has_received = is_empty = False
+        now = clock()
+        pacer = self.peer.pacer
+        if self._turns.is_real_time and (pacer.busy_slices or pacer.has_many_writes):
+            # If the application has run for a long time, the datagrams have waited in the socket.
+            # This call then sets `is_reading_late`, to keep that wait out of the round-trip times.
+            self._turns.on_drain_start(now)
+        deadline = now + MAX_DRAIN_NS
+        for _ in range(MAX_DATAGRAMS_PER_DRAIN):
+            if now >= deadline:
+                break
+            try:
+                datagram, source = self.sock.recvfrom(65536)
+            except BlockingIOError:
+                is_empty = True
+                # The datagrams that waited while the application blocked the loop have all been
+                # read, so round-trip times are accurate again.
+                self._rtt.is_reading_late = False
+                break
+            except OSError:
+                # The error concerns a sent datagram. Incoming datagrams are still queued.
+                self._read_error_queue()
+                continue
+            has_received = True
+            address = Address(source[0], source[1])
+            if address not in self._blocked:
+                self.peer.receive(datagram, address, now, defer_data=True)
+            now = clock()
+        self._turns.drained_at = now
+        # A queued error can make the socket readable without making `recvfrom` fail.
+        if not has_received:
+            self._read_error_queue()
+        self.perform()
+        return is_empty
+
+    def _on_join_response(self, datagram: bytes, source: Address) -> None:
+        """Process the response to a join request that was sent from a temporary port."""
+        if source not in self._blocked:
+            self.apply(self.peer.receive, datagram, source, clock(), on_retry_port=True)
+
+    def on_well_known_port_datagram(
+        self, sock: socket, datagram: bytes, source: Address, *, is_shared: bool = False
+    ) -> None:
+        """Process a datagram that arrived on `sock`, the socket of a well-known port of this host.
+
+        The first response to a new process is also sent from `sock`, because that process's
+        firewall may admit only responses from the port that it contacted. Afterwards the process
+        uses this node's own port.
+
+        Args:
+            is_shared: Other clusters use the same port, so the datagram may be meant for them.
+        """
+        if source not in self._blocked and source != self.peer.address:
+            self._lock.run_locked(self._receive_join_request, sock, datagram, source, is_shared)
+
+    def _receive_join_request(
+        self, sock: socket, datagram: bytes, source: Address, is_shared: bool
+    ) -> None:
+        is_new = all(member.address != source for member in self.peer.members())
+        # Flush earlier effects, so that only responses to this datagram are collected below.
+        self.perform()
+        self.peer.receive(datagram, source, clock(), on_retry_port=True, on_shared_port=is_shared)
+        effects = self.peer.effects()
+        for effect in effects:
+            if is_new and isinstance(effect, Transmit) and effect.destination == source:
+                with suppress(OSError):
+                    sock.sendto(effect.datagram, source)
+        self._effects.extend(effects)
+        self.perform()
+
+    def _read_error_queue(self) -> None:
+        """Process the kernel's reports about sent datagrams that were not delivered."""
+        refused, undelivered_by_error = self.system.errors(self.sock)
+        # Each ICMP "port unreachable" error quotes the datagram that was refused.
+        for quoted in refused:
+            self.peer.report_port_unreachable(quoted, clock())
+        self.undelivered.update(undelivered_by_error)
+
+    def perform(self) -> None:
+        """Perform the peer's pending effects, and set the timer to the peer's next deadline."""
+        # The queue persists between calls, so if an effect fails, the next call performs the rest.
+        effects = self._effects
+        while True:
+            # A send can surface an error about an earlier datagram, which causes new effects.
+            effects.extend(self.peer.effects())
+            if not effects:
+                break
+            effect = effects[0]
+            if isinstance(effect, Persist) and self._disk is not None:
+                # Save before dequeuing, so that an error cannot lose the records.
+                self._disk.save(effect.records)
+                self.peer.commits.is_disk_busy = True
+                self.expect_commit(effect)
+            effects.popleft()
+            if isinstance(effect, Transmit):
+                self.transmit(effect)
+            elif not isinstance(effect, Persist):
+                self._on_effect(effect)
+        disk = self._disk
+        if self._save_count_when_ready is None and disk is not None and self.peer.readiness.ready:
+            self._save_count_when_ready = disk.request_commit()
+        if self.peer.address != self._logged_address:
+            log.info(
+                "announced address: %s, where other members see this node, instead of %s",
+                self.peer.address,
+                self._logged_address,
+                extra=log_event("address.changed", "address", "former"),
+            )
+            self._logged_address = self.peer.address
+        if self.peer.next_wake != self._peer_deadline:
+            # Move the deadline instead of waking the timer task. Most timers are reset long before
+            # they fire, so an idle node would otherwise wake up for nothing.
+            self._peer_deadline = self.peer.next_wake
+            self._sleep.deadline = min(
+                to_trio_deadline(self._peer_deadline), self.flushes.delayed_until
+            )
+
+    def transmit(self, effect: Transmit) -> None:
+        """Send a datagram.
+
+        If it cannot be sent (no buffer space, no route, not permitted, too large), it is counted in
+        `undelivered`. The protocol treats it like any other lost datagram.
+        """
+        if effect.destination in self._blocked:
+            return
+        if type(effect) is RetryJoin:
+            # Also send the request from a temporary port, because a load balancer may have pinned
+            # the main port to a member that is gone. `_on_join_response` receives the response.
+            self.join_port_rotator.send(effect)
+        for may_retry in (True, False):
+            try:
+                self.sock.sendto(effect.datagram, effect.destination)
+                return
+            except OSError as error:
+                # If the error concerns an earlier datagram, a retry sends this datagram.
+                self._read_error_queue()
+                if error.errno == errno.EMSGSIZE and len(effect.datagram) > MAX_DATAGRAM:
+                    # The transport falls back to ordinary datagrams, so the operator need not act.
+                    return
+                if not may_retry or isinstance(error, BlockingIOError):
+                    self.undelivered[errno_name(error.errno)] += 1
+                    if isinstance(error, gaierror) or error.errno in NO_ROUTE_ERRNOS:
+                        self._address_warnings.on_no_route(self.sock, effect.destination)
+                    return

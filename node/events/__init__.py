@@ -1,0 +1,1 @@
+"""Delivers a node's events to the application's subscriptions."""

@@ -1,0 +1,1 @@
+"""Sends and commits the application's writes without waiting for the driver."""
