@@ -220,6 +220,7 @@ FORMER_MODULES = {
     "node.hosted.blocking": "node",
     "node.hosted.for_asyncio": "node",
     "node.keyring": "node",
+    "node.keys": "node",
     "node.node_lock": "node.concurrency.node_lock",
     "node.owner": "node.concurrency.node_lock",
     "node.settings": "node.configuration.settings",

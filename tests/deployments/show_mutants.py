@@ -55,12 +55,12 @@ MUTANTS = {
     "reset-part-is-used-again": Bug("crdt.core.lanes:LaneWriter.new_part", "+= 1", "= 1"),
     # Short-lived processes.
     "trust-starts-over-in-each-process": Bug(
-        "gossip.cluster_clock:ClusterClock._update_trusted",
+        "gossip.clock.cluster_clock:ClusterClock._update_trusted",
         "self._trusted.observe(self._offset, self._last_read_at, TRUSTED_AFTER_NS)",
         "self._trusted.offset = None",
     ),
     "confirmed-time-is-not-inherited": Bug(
-        "gossip.cluster_clock:ClusterClock._inherit", "if confirmed_time and", "if False and"
+        "gossip.clock.cluster_clock:ClusterClock._inherit", "if confirmed_time and", "if False and"
     ),
     # Long logs and eviction.
     "overwrites-end-the-wait": Bug(

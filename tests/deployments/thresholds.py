@@ -22,8 +22,8 @@ COMPACTION = {
 TRUSTED_AFTER_SECONDS = 16
 
 EXPIRY_SECONDS = {
-    "gossip.cluster_clock.TRUSTED_AFTER_NS": TRUSTED_AFTER_SECONDS,
-    "gossip.cluster_clock.READING_INTERVAL_NS": TRUSTED_AFTER_SECONDS,
+    "gossip.clock.cluster_clock.TRUSTED_AFTER_NS": TRUSTED_AFTER_SECONDS,
+    "gossip.clock.cluster_clock.READING_INTERVAL_NS": TRUSTED_AFTER_SECONDS,
     "gossip.expiry.entry_expiry.EXPIRED_RETENTION_NS": 2,
     "gossip.expiry.entry_expiry.OVERDUE_GRACE_NS": 5,
     "gossip.expiry.removal_scheduler.OVERDUE_GRACE_NS": 5,
