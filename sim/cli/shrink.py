@@ -19,6 +19,7 @@ from coterie.sim.canaries import planted
 from coterie.sim.cli.run import REFRESH_SECONDS, write_status
 from coterie.sim.cli.sources import add_source, selected_run
 from coterie.sim.errors import SimError
+from coterie.sim.plans.plan import PlanError
 from coterie.sim.plans.runner import run_plan
 from coterie.sim.plans.saved_plans import SAVED_PLANS_DIR, SavedPlan, to_toml
 from coterie.sim.search.shrink import BUDGET_SECONDS, Shrinker, find_failure, same_failure_test
@@ -35,7 +36,7 @@ def add(subparsers: Any) -> None:
     parser.add_argument(
         "--budget", type=float, default=BUDGET_SECONDS, metavar="SECONDS", help=help_text
     )
-    help_text = f"output file (default in {SAVED_PLANS_DIR}/)"
+    help_text = f"output file, .toml or .json (default: a TOML file in {SAVED_PLANS_DIR}/)"
     parser.add_argument("--out", metavar="FILE", help=help_text)
     parser.set_defaults(run=run)
 
@@ -69,6 +70,8 @@ def run(args: argparse.Namespace) -> int:
             result.save(path)
         except OSError as error:
             save_error = f"{path}: cannot be written ({error.strerror or error})"
+        except PlanError as error:
+            save_error = str(error)
         show(saved, shrinker, result, path)
         if save_error:
             raise SimError(f"{save_error}; the plan is printed above")
@@ -80,7 +83,7 @@ def file_name(result: SavedPlan) -> str:
     # The invariant name of a crash includes a function name and punctuation.
     invariant = re.sub(r"[^\w.-]+", "-", result.invariant).strip("-")
     parts = [result.canary, invariant, str(result.plan.seed)]
-    return "-".join(part for part in parts if part) + ".json"
+    return "-".join(part for part in parts if part) + (".toml" if result.fits_toml() else ".json")
 
 
 def show(saved: SavedPlan, shrinker: Shrinker, result: SavedPlan, path: Path) -> None:

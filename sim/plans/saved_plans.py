@@ -1,8 +1,8 @@
 """Reads and writes plan files.
 
 A file contains a plan in JSON or TOML. The optional `found` table records the violated invariant,
-the canary and the trace hash of the failing run. `tests/seeds/` has the minimized plan for each bug
-found so far, and a test runs all of those plans.
+the canary and the trace hash of the failing run. `tests/seeds/` has the plans that have exposed bugs,
+and a test runs all of them.
 """
 
 from __future__ import annotations
@@ -57,9 +57,19 @@ class SavedPlan:
         plan = Plan.from_data({key: value for key, value in data.items() if key != "found"})
         return cls(plan, **found)
 
+    def fits_toml(self) -> bool:
+        """Return whether TOML can express the plan. A plan from a JSON file may contain `null`."""
+        try:
+            tomllib.loads(to_toml(self.to_data()))
+        except tomllib.TOMLDecodeError:
+            return False
+        return True
+
     def save(self, path: Path) -> None:
         """Write the plan to `path`, as TOML if the suffix is `.toml` and as JSON otherwise."""
         data = self.to_data()
+        if is_toml(path) and not self.fits_toml():
+            raise PlanError(f"{path}: TOML cannot express a value of this plan; try a .json file")
         text = to_toml(data) if is_toml(path) else json.dumps(data, indent=1) + "\n"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text, "utf-8")
@@ -119,6 +129,9 @@ def _toml_value(value: Any) -> str:
         return "{" + ", ".join(f"{_toml_key(k)} = {_toml_value(v)}" for k, v in value.items()) + "}"
     if isinstance(value, list | tuple):
         return "[" + ", ".join(map(_toml_value, value)) + "]"
+    if isinstance(value, float):
+        # Python spells `inf` and `nan` as TOML does, and JSON does not.
+        return repr(value)
     return _toml_string(value) if isinstance(value, str) else json.dumps(value)
 
 
