@@ -2,13 +2,13 @@
 
 Members request each other's clock readings in `Position` messages, which are piggybacked on probes
 and acks. If the clocks differ by more than a second, every member follows the median. With two
-clocks, they follow the clock that has been *stable* for longer, that is, has run without a *step*
-(a jump). A clock that has been stable for ten minutes is *trusted*, and takes precedence over
-untrusted clocks. A clock a majority contradicts does not count as stable.
+clocks, they follow the clock that has run for longer without a step (a jump). A clock that has run
+for ten minutes without a step is trusted, and takes precedence over untrusted clocks. Time in which
+a majority contradicts a clock does not count.
 
 The wall clock can be set at any time but the uptime cannot, so comparing the two reveals a step.
 After a step, the member follows its own wall clock, requests new readings, and returns to cluster
-time with the first response. All clocks are stored as offsets from the local uptime.
+time with the first response.
 
 Deleting an entry is irreversible, so it needs stronger evidence than hiding it. There are three
 times, and each is no later than the one before. If the local clock jumps a day ahead:
@@ -30,7 +30,7 @@ recycled after three minutes. No worker would ever trust its clock, and after th
 the hosts, no worker would ever read a majority. A process therefore inherits both from the previous
 process on its disk (`resume`), and the confirmed time also from the readings of other members.
 
-An offset is a time minus the local uptime. The class keeps three offsets:
+All clocks are stored as offsets from the local uptime. The class keeps three offsets:
 
 * `_local.offset` gives the local wall clock.
 * `_followed_offset` gives cluster time while this member follows another member's clock.

@@ -1,34 +1,38 @@
 """Exact rate limiting, part three: resuming the previous process's quotas after a graceful restart.
 
 A new process has no quota in the current window, and cannot vote on it (`quota_grants.py`). A
-leaving member therefore stops spending and voting, and saves a *record* of its quotas, its usage
-and its promises. The next process *resumes* the record by adding all three to its own.
+leaving member therefore stops spending and voting, and saves a `QuotaRecord` of its quotas, its
+usage and its promises. The next process resumes the record by adding all three to its own.
 
 The obvious design deletes the record and then resumes it. But suppose that A leaves with 300 hits
 unused, and its directory is copied. A restarts and admits 300 hits. A process that later starts
 from the copy finds the same record, and admits 300 more. Asking a majority is not enough either:
 if A and B both start from old copies, they outvote C, which alone remembers the first restart.
 
-A process therefore *claims* the record, and resumes it once all of its *acceptors* have agreed.
-The acceptors are the expected members that the leaving member knew of, whether running or not.
+A process therefore reserves the record, and resumes it once all of the record's acceptors have
+agreed. The acceptors are the expected members that the leaving member knew of, whether running or
+not.
 
 1. The record names its acceptors, so all copies of the record have the same acceptors.
-2. An acceptor saves a claim before it agrees, and then refuses all other claims to that record. It
-   keeps one claim per member name, and also refuses that name's records from before the claimant.
-3. The claimant's own directory agrees by deleting the record.
+2. An acceptor saves a reservation before it agrees, and then refuses all other reservations of that
+   record. It keeps one reservation per member name, and also refuses that name's records from
+   before the reserving process.
+3. The directory of the reserving process agrees by deleting the record.
 
 A single acceptor that has kept its state thus prevents a second resumption, whatever crashes or is
-cut off, and even if two claimants run at once. A missing acceptor only delays the resumption.
+cut off, and even if two processes reserve the record at once. A missing acceptor only delays the
+resumption.
 
 A process that leaves while it waits for an acceptor appends its own state to the record. The next
-claim lists the processes that did so, and an acceptor lets it replace a claim of one of them.
+reservation lists the processes that did so, and an acceptor lets it replace a reservation of one of
+them.
 
 A record says nothing about windows that began after the leave, because another process may have
 voted on them under the same name, for example from a copy of the directory. If a cluster is stopped
 overnight, however, no member could then vote on the new day. Each acceptor therefore reports the
-periods between the processes of its own record and its own start, in which it was *idle*. The
-claimant also votes on the windows that began while every expected member was idle, since no ballot
-was won in them.
+periods between the processes of its own record and its own start, in which it was idle. The
+resuming process also votes on the windows that began while every expected member was idle, since no
+ballot was won in them.
 """
 
 from __future__ import annotations

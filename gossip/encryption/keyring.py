@@ -7,8 +7,8 @@ expelled. If the expulsions are equal, the higher version wins.
 
 If each keyring has an expulsion the other does not, an expelled member may know the secrets of
 either. The member that sees both then creates a merged keyring, with the union of the expulsions,
-the intersection of the members, and the secrets of the higher version. This keyring is *closed*: it
-admits only the members it lists, until an operator adds a new secret.
+the intersection of the members, and the secrets of the higher version. The merged keyring is
+closed.
 """
 
 from __future__ import annotations

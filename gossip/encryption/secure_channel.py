@@ -1,11 +1,9 @@
 """Holds the keys with which a member encrypts and decrypts datagrams.
 
-Members that know each other use pairwise session keys (see `sessions.py`). The *join key*, which is
-derived from a cluster secret, encrypts only join requests and the start of a session.
+Members that know each other use pairwise session keys (see `sessions.py`). Until then, they use the
+join key.
 
-The *keyring* is a signed, versioned value that the members share. It lists the valid secrets and
-the known members. Version 0 has only the configured secret, and is never saved. A *closed* keyring
-admits only the members that it lists, because an expelled member may know its secrets.
+Version 0 of the keyring has only the configured secret, and is never saved.
 
 A removed secret remains usable for one day, but only for join requests from members the keyring
 lists. This lets a member that missed the change return.

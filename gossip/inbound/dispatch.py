@@ -7,7 +7,7 @@
   stream are also put in order, until the driver has time for `process_backlog`.
 
 On either path, a message with a causal context may have to wait once more. A context is encoded as
-the difference from a *baseline*, which this member may first have to fetch from the sender.
+the difference from a baseline, which this member may first have to fetch from the sender.
 """
 
 from __future__ import annotations

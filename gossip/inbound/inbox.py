@@ -1,22 +1,17 @@
 """Decrypts and authenticates incoming datagrams, and passes their messages to the dispatcher.
 
-A join request is encrypted with a key that derives from the cluster secret. All other datagrams use
-the key of a *session* between two processes, in which the sender must first *introduce* itself with
-a signed claim. A join request that cannot be read is answered with an unencrypted *notice*, so that
-its sender can report a wrong secret or version instead of a timeout.
+A join request is encrypted with the join key. All other datagrams belong to a session, which begins
+with an introduction. A join request that cannot be read is answered with an unencrypted notice
+(`wire/envelope.py`), so that its sender can report a wrong secret or version instead of a timeout.
 
 A dropped datagram is counted by reason. "unopened" means that it failed to decrypt or that its
 secret does not admit the sender. "unpaired" means that no session matches it or can be set up for
 it.
 
-Several clusters can run on one host, and only one of them gets the default port. That port is a
-*shared port*: it also receives requests for the other clusters, so a failure to decrypt is normal
-there. A join request to a seed's default port therefore also goes to the *application port* of the
-seed's host, where a member of the right cluster may respond.
-
-A *claim* is a member's signed SWIM record. Its `epoch` identifies one process, its `key` is the
-member's identity key, its `extensions` contain the public key for sessions, and `newest` is the
-newest protocol version that the member speaks.
+Several clusters can run on one host, and only one of them gets the default port. That port also
+receives requests for the other clusters, so a failure to decrypt is normal there. A join request to
+a seed's default port therefore also goes to the application port of the seed's host, where a member
+of the right cluster may respond.
 """
 
 from __future__ import annotations

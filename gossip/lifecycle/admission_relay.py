@@ -1,15 +1,12 @@
 """Forwards admission requests and responses between members that cannot reach each other.
 
-Before a starting member (the *requester*) is ready, other members must *admit* it. Each *responder*
-confirms that it lists the requester as running, and announces its data by sending its causal
-context. The requester then waits for that data. If a direct request times out, the requester also
-sends it through a third member, the *relay*, and the response returns the same way.
+If a starting member's direct request times out, the member also sends the request through a relay,
+and the response returns the same way.
 
 A message is forwarded only if it comes directly from its author, so it passes through at most one
 relay. The relay keeps no state: the requester retries.
 
-The `origin` of a message is the sender of its datagram: either the author or the relay. An *epoch*
-identifies one run of a member, and a *claim* is a member's entry in the member table.
+The `origin` of a message is the sender of its datagram: either the author or the relay.
 """
 
 from __future__ import annotations

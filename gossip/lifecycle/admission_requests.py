@@ -1,11 +1,10 @@
 """Sends a starting member's admission requests, and records the responses.
 
-A member *admits* the starting member by confirming that it lists it as running. All running full
-members must do so, or a sample of them in a large cluster. Observers, on which no member depends,
-are asked only while no other full member runs, in case they have data.
+All running full members must admit the starting member, or a sample of them in a large cluster.
+Observers are asked only while no other full member runs, in case they have data.
 
 Two members may be unable to reach each other although both are healthy. After a request times out,
-the next request therefore also goes through a third member, the *relay*.
+the next request therefore also goes through a relay.
 """
 
 from __future__ import annotations

@@ -1,15 +1,8 @@
 """Responds to the admission requests of starting members.
 
-A starting member asks the other members whether they list it as running. The response, an
-`Admission`, also has the responder's causal context, which tells the requester what data to expect.
-
-A responder that is itself still looking for the cluster (`SeedWait`) admits the requester *early*,
-which does not end the requester's own search. When the responder's wait ends, it *releases* these
-members by sending them a full admission.
-
-A *claim* is a signed SWIM statement about a member, and its *epoch* rises with every restart. A
-*seed* is a member whose address others are configured to join. A member becomes *ready* once it has
-been admitted and has caught up with the cluster's data.
+A responder that is itself still looking for the cluster (`SeedWait`) sends an early admission. When
+the responder's wait ends, it releases the members that it has admitted early, by sending them a
+regular admission.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Expiry normally runs in the background, and has time: it reads one clock per probe, and waits ten
 seconds for corrections. A worker that is recycled after five seconds, or a script that exits after
-one write, would leave all that work to its successor, which would do the same.
+one write, would leave all that work to the next process, which would do the same.
 """
 
 from __future__ import annotations

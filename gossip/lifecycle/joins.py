@@ -5,8 +5,7 @@ secret, and the seed responds with only its own claim. The joiner then repeats t
 session, and the seed adds the joiner and responds with its member `Table`. Later changes arrive as
 gossiped `Claims`, or in a table sync that starts with `Buckets`.
 
-These messages also reveal a process with this member's name (a *conflict*), or with a copy of its
-identity key (a *clone*).
+These messages also reveal a process with this member's name, or a clone with its identity key.
 """
 
 from __future__ import annotations

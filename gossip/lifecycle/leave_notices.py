@@ -1,6 +1,6 @@
 """Tells other members directly that this member has left, and counts their acks.
 
-A notice is a probe that carries this member's *claim*: its entry in the member table.
+A notice is a probe that carries this member's claim.
 
 An ack from a member that is also leaving does not count. Otherwise, when most of a cluster leaves
 at the same time, the remaining members might never be notified.

@@ -5,14 +5,12 @@ know the members that failed before it joined: they count toward a majority, sha
 and an operator must be able to force them to leave. The list of missing members also includes those
 that left with a data directory, because an erasure of data must wait for them.
 
-A starting member asks the other members to confirm that they list it. Each response, an
-`Admission`, has a hash of the responder's list. The new member fetches each distinct list once,
+Each admission has a hash of its sender's list. The new member fetches each distinct list once,
 before it reports that it is ready.
 
-A *claim* is a SWIM record about a member. The fetched claims are *learned*, and join the claims
-saved by an earlier run in `Membership.restored_claims`. They are not added to the member table, so
-a stale list never gets a running member declared failed. A member with a restored claim is *absent*
-unless it has left. An *observer*, unlike a *full member*, never counts toward a majority.
+The fetched claims join the claims saved by an earlier run in `Membership.restored_claims`. They are
+not added to the member table, so a stale list never gets a running member declared failed. A member
+with a restored claim counts as absent unless it has left.
 
 A missing member is forgotten after `Timing.reap_after`. The time that has passed is in the list and
 on the disk. Otherwise, workers that restart every hour would wait for a lost host forever.

@@ -1,9 +1,8 @@
 """Interprets the records of another member's data directory, without running that member.
 
 The records hold the store, which all members replicate, and the member's replicas of shards. A
-marker record says that such a replica is *complete* (caught up) or *retained* (kept as a spare
-after a handoff). The store's causal context is encoded relative to a *baseline*, a set of dots that
-is saved separately.
+marker record says that such a replica is complete, or that it is retained as a spare after a
+handoff. The store's causal context is encoded relative to a baseline, which is saved separately.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """Decides how long a starting member looks for a cluster before it assumes that it is the first.
 
-The *seeds* of a member are the addresses that it is configured to join. Members that start together
-may at first reach only each other, so a response alone does not prove that the cluster was found.
-The wait ends in one of two ways:
+Members that start together may at first reach only each other, so a response alone does not prove
+that the cluster was found. The wait ends in one of two ways:
 
-* A member that has finished its own wait *admits* this member, by confirming that it lists it.
+* A member that has finished its own wait admits this member.
 * Nothing is left to wait for: every seed has responded, or has been silent for `JOIN_TIMEOUT_NS`.
 
 A seed that rejects this member is not silent, and each rejection restarts the timeout. A rollout

@@ -1,7 +1,7 @@
 """Decides whether a leaving member keeps waiting for other members to store its shards.
 
-A *shard* is a part of a sharded map, which only some members store. The rebalancer moves the shards
-of a leaving member. This module decides only what to do if that has not finished in the usual time.
+The rebalancer moves the shards of a leaving member. This module decides only what to do if that has
+not finished in the usual time.
 """
 
 from __future__ import annotations

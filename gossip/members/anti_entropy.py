@@ -1,4 +1,4 @@
-"""Table sync: anti-entropy for the member table.
+"""Repairs differences between the member tables of two members.
 
 Every probe and ack carries a digest of the sender's table, so members that agree exchange nothing
 further. If the digests differ and gossip in flight does not explain the difference, a member sends

@@ -9,12 +9,10 @@ the source address responds, all datagrams for the member go there. The member i
 it can correct its address or warn its operator. The trial is repeated with exponential backoff, and
 the pauses eventually let a stale entry expire.
 
-The request to the advertised address is the *test*, and the request to the source address is the
-*control*. The response to either is a `Table` message with the request's ID. `PathTrials` calls
-`_send_attempt` on a timer, and `_on_outcome` at the end. The outcome is `WORKING` once a test is
-answered, `BROKEN` if most controls but no tests are answered, and otherwise `UNKNOWN`.
-
-A *claim* is a member's entry in the member table. Its *epoch* rises with every restart.
+The trial tests the advertised address, and uses the source address as its control. The response to
+either is a `Table` message with the request's ID. `PathTrials` calls `_send_attempt` on a timer,
+and `_on_outcome` at the end. The outcome is `WORKING` once a test is answered, `BROKEN` if most
+controls but no tests are answered, and otherwise `UNKNOWN`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Maps changes in the member table to the events that applications receive.
 
-The table holds one *claim* per member: a signed SWIM statement of its state, address, tags and
-role. The *epoch* in a claim rises with every restart, so a restarted member joins again. Small tags
-are *inline* in the claim. For large tags, the claim has only a hash, and they are fetched later.
+A restarted member has a new epoch, and therefore joins again. A claim contains small tags, but only
+a hash of large tags, which are fetched later.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The queue of membership updates, which are piggybacked on outgoing datagrams.
 
-A rumor is an encoded claim about a member. A newer claim replaces all queued rumors about the same
-member, so an accusation is never sent together with its refutation. Accusations of the same suspect
-by different accusers are queued separately. Rumors with the fewest transmissions are sent first,
-and each rumor is sent a limited number of times.
+A newer claim replaces all queued rumors about the same member, so an accusation is never sent
+together with its refutation. Accusations of the same suspect by different accusers are queued
+separately. Rumors with the fewest transmissions are sent first, and each rumor is sent a limited
+number of times.
 
 Reference: SWIM, section 4.1 (infection-style dissemination).
 """

@@ -6,8 +6,8 @@ suspected or leaves, the other members therefore send join requests to that addr
 intervals, until a member responds there.
 
 A seed that is killed and restarts at once is suspected only after its next probe. With a long probe
-interval, one member therefore sends *beacons* (empty datagrams) to a single seed. The new process
-cannot decrypt them, but keeps waiting while they arrive.
+interval, one member therefore sends beacons to a single seed. The new process cannot decrypt them,
+but keeps waiting while they arrive.
 """
 
 from __future__ import annotations

@@ -1,40 +1,38 @@
 """Event broadcast: delivers each user event to every member, in order and without duplicates.
 
-*Dissemination.* The origin immediately sends an event to a few random members, and every member
-forwards the event in the same way on first receipt. The event reaches the whole cluster within a
-few round trips. It is then piggybacked on a limited number of further datagrams (see
-`transmit_queue.py`). Large events and high event rates use a cheaper path: the origin sends such a
-*burst* directly, and the receivers acknowledge it instead of forwarding it (see `bursts.py`).
+The origin immediately sends an event to a few random members, and every member forwards the event
+in the same way on first receipt. The event reaches the whole cluster within a few round trips. It
+is then piggybacked on a limited number of further datagrams (see `transmit_queue.py`). Large events
+and high event rates use a cheaper path: the origin sends them as a burst, which the receivers
+acknowledge instead of forwarding it (see `bursts.py`).
 
-*Large events* are split into parts. Each part has its own sequence number, and the parts are
+Large events are split into parts. Each part has its own sequence number, and the parts are
 reassembled after ordering (see `reassembly.py`).
 
-*Ordering.* Each origin numbers its events, starting from 1 after every restart. Receivers deliver
-events in sequence and buffer early arrivals. The origin decides where the stream starts for each
-receiver: right after the last event that was sent before the origin learned of the receiver. A new
-member thus gets no events from before it joined, and existing members get every event. A receiver
-has to request its starting point, unless it receives event number 1. A new origin may not know all
+Each origin numbers its events, starting from 1 after every restart. Receivers deliver events in
+sequence and buffer early arrivals. The origin decides where the stream starts for each receiver:
+right after the last event that was sent before the origin learned of the receiver. A new member
+thus gets no events from before it joined, and existing members get every event. A receiver has to
+request its starting point, unless it receives event number 1. A new origin may not know all
 existing members yet, because table sync omits the failed ones. For a short time after its first
 event, it therefore starts the stream at 1 for each process that is older than itself.
 
-*Repair.* Members advertise the highest sequence number of each origin in a `HighWaterMarks`
-message. The message is sent with exponential backoff after each event, to members that recover from
-a suspicion or failure, and occasionally with an `Ack` for as long as the member runs. A member that
-detects a gap requests the missing events (see `gap_repair.py`). Events that no member has retained
-are reported as lost.
+To reveal lost events, members advertise the highest sequence number of each origin in a
+`HighWaterMarks` message. The message is sent with exponential backoff after each event, to members
+that recover from a suspicion or failure, and occasionally with an `Ack` for as long as the member
+runs. A member that detects a gap requests the missing events (see `gap_repair.py`). Events that no
+member has retained are reported as lost.
 
-*Relays.* A relay passes events on to clients, such as the workers of a host agent, that outlive it.
-A client has missed the events between two relays. A relay therefore asks each member for the start
-of its stream, and also fetches the retained events from before that start. The application gets
-none of those, but the relay reports every step as a `StreamEntry`, and the client picks the entries
-that follow its own position.
+A member may act as a relay, which passes events on to clients, such as the workers of a host agent,
+that outlive it. A client has missed the events between two relays. A relay therefore asks each
+member for the start of its stream, and also fetches the retained events from before that start. The
+application gets none of those, but the relay reports every advance of a stream as a `StreamEntry`,
+and the client picks the entries that follow its own position.
 
 Retained events, buffered events, pending requests and the size of a repair response are all
 bounded.
 
-A *tick* is one round of the backoff timer that sends `HighWaterMarks`. An *epoch* is a timestamp
-that rises when a member restarts. A running process may also raise its epoch, so only its random
-*replica ID* identifies it.
+A running process may raise its epoch, so only its random replica ID identifies an origin.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A single event is gossiped from member to member, which is fast and tolerates loss. For a rapid
 series of events, or the parts of a large event, gossip would send each member several copies of
-everything. The origin therefore sends such a *burst* directly, with as many events per datagram as
+everything. The origin therefore sends such a burst directly, with as many events per datagram as
 fit. The burst goes to all members, or to `MAX_BURST_RECEIVERS` members in a large cluster.
 Receivers do not forward bursts. The remaining members discover the events through `HighWaterMarks`
 and request them.

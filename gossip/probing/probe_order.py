@@ -1,15 +1,14 @@
 """Selects the next member to probe.
 
-In *coordinated* order, all members arrange the cluster in a ring, sorted by a hash of the names. In
+In coordinated order, all members arrange the cluster in a ring, sorted by a hash of the names. In
 round r, each of the n members probes the member 1 + r mod (n - 1) positions ahead. If the tables
 agree, every member is probed exactly once per round, so detecting a crash does not depend on
 chance. Probes carry the round number, and each member continues from the latest round received. If
 the tables or round numbers differ, the order is no worse than random.
 
-*Uncoordinated* order is the round-robin of SWIM (section 4.3), and exists for comparison. Each
-member probes its peers in its own random order, reshuffles after each pass, and inserts new members
-at random positions. A member may thus be probed several times in a round and not at all in the
-next.
+Uncoordinated order is the round-robin of SWIM (section 4.3), and exists for comparison. Each member
+probes its peers in its own random order, reshuffles after each pass, and inserts new members at
+random positions. A member may thus be probed several times in a round and not at all in the next.
 """
 
 from __future__ import annotations

@@ -1,14 +1,4 @@
-"""Callbacks that let a protocol component notify components that are constructed after it.
-
-A `Peer` is one member's protocol state machine, and consists of such components. The hooks use
-these terms:
-
-* A *claim* is a signed SWIM statement about a member. It includes the member's name, its public
-  identity *key*, and its *epoch*, which rises with every restart.
-* A member is *reaped* when it is removed from the member table, after it has failed or left.
-* A *clone* is a process that runs from a copy of another member's data directory, and therefore
-  has that member's key.
-"""
+"""Callbacks that let a protocol component notify components that are constructed after it."""
 
 from __future__ import annotations
 

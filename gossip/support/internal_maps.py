@@ -1,4 +1,4 @@
-"""Replicated maps that components use for coordination, under names reserved for internal use.
+"""Opens the internal maps, and reports their changes.
 
 They replicate like any other map. The component that opened a map is notified of every key that
 changes, whether the write was local or remote.

@@ -10,8 +10,8 @@ rate that its node sustains, as with the assists of Go's garbage collector. The 
 instead of measuring time, and never waits for a disk or another member.
 
 A single bulk write is no reason for a long pause, because idle time may follow it. The extra slices
-are therefore limited by the earlier updates of the same *busy period*. With 5,000 updates before
-each wakeup, the first wakeup gets no extra slice, and each later wakeup gets 50.
+are therefore limited by the earlier updates since the member was last idle. With 5,000 updates
+before each wakeup, the first wakeup gets no extra slice, and each later wakeup gets 50.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Congestion control and pacing for one destination.
 
-The *congestion window* limits the bytes in flight. It follows NewReno as specified for QUIC: it
-doubles every round trip in slow start, then grows by one datagram per round trip, and is halved
-after a loss.
+The congestion window follows NewReno as specified for QUIC: it doubles every round trip in slow
+start, then grows by one datagram per round trip, and is halved after a loss.
 
 NewReno alone fills every queue on the path until the queue overflows, and probes would wait in that
 queue. As in LEDBAT, the window therefore also shrinks when the round-trip time (RTT) exceeds its

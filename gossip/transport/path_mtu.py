@@ -5,8 +5,6 @@ Most of the cost of a datagram does not depend on its size, and a loopback inter
 belong to a proxy for a slow link. A size is therefore used only after a `PathProbe` of that size
 has been acknowledged quickly, and only until a datagram is lost. Only data causes path probes.
 
-Sizes are given as a *span*: the number of ordinary datagrams that a large datagram replaces.
-
 Reference: RFC 8899 (packetization layer path MTU discovery).
 """
 

@@ -1,7 +1,7 @@
 """The sending side of the transport to one member: numbering, loss detection and retransmission.
 
-A datagram carries either unreliable frames, which are sent once, or a *segment* of the reliable
-stream. A segment has a fixed *position* in the stream, and is kept until it is acknowledged.
+A datagram carries either unreliable frames, which are sent once, or a part of the reliable stream,
+which is kept until it is acknowledged.
 
 Every datagram gets a new number, even if it repeats earlier contents, so each ack yields an
 unambiguous round-trip time (RTT). A datagram is presumed lost when a later datagram has been

@@ -1,4 +1,4 @@
-"""Encodes and decodes claims: the signed statements about the state of a member.
+"""Encodes and decodes claims.
 
 Decoding rejects a claim that its subject did not sign.
 """

@@ -1,6 +1,6 @@
 """Query filters, which select members by name and by tags.
 
-A tag is compared with a literal string or with a glob *pattern*, in which `*` matches any sequence
+A tag is compared with a literal string or with a glob pattern, in which `*` matches any sequence
 and `?` matches one character. Every member evaluates patterns other members send, so matching must
 be cheap. It takes at most `len(pattern) * len(text)` steps, and these run in C; in Python they
 could stall every member for a quarter of a second. Regular expressions are not offered, because

@@ -1,14 +1,12 @@
 """Decides when a member emits its unsaved records, so that many updates share one commit.
 
-To *emit* records is to hand them to the *driver*, which performs all I/O. The driver writes them to
-disk in one atomic *commit*, and *confirms* the commit once it is durable. A *step* is one call from
-the driver into the protocol. A *push* sends recent local writes to other members.
+The driver writes the emitted records to disk in one atomic commit, and confirms the commit once it
+is durable.
 
 * Records are emitted at once when a callback waits for their commit, or when some of them come from
   outside the store, as the member list does (`Persistence.waiters` and `Persistence.pending`).
-* The same holds when this member has written to an *internal* value, with which the protocol
-  coordinates members, or to a bounded counter. If a crash loses a decrement of a bounded counter,
-  the same amount can be spent again.
+* The same holds when this member has written to an internal value or to a bounded counter. If a
+  crash loses a decrement of a bounded counter, the same amount can be spent again.
 * The member's other writes are emitted no later than their push.
 * Other members' writes, the counts of approximate rate limiters and the truncation of the log wait
   for up to `MAX_COMMIT_DELAY_NS`.

@@ -3,10 +3,6 @@
 A component defers work by adding a name to the set `Components.work`. The work runs at the end of
 the current `Peer` call. If one datagram reports fifty new members, elections are therefore
 evaluated once, and not for fifty intermediate member tables.
-
-An *internal map* is a replicated map that components use to coordinate. A *lane* permits writing
-one subtotal of every counter, and *rights* permit decrements of a bounded counter. *Absences* and
-*failure notices* are records of stopped members. A member is *ready* once it has caught up.
 """
 
 from __future__ import annotations

@@ -3,18 +3,6 @@
 A component receives the components that it calls as constructor arguments, so it is constructed
 after them. To reach a later component, it calls one of the `hooks`, or adds a name to `work`, the
 set of deferred work. `EventRouter` handles the former, and `ComponentRunner` the latter.
-
-The code uses these terms:
-
-* A *claim* is a signed SWIM statement about a member, and its *epoch* rises with every restart.
-* An *observer* replicates data, but unlike a *full member*, it neither votes nor takes work.
-* An *internal map* is a replicated map that components use to coordinate.
-* A *lane* is the exclusive permission to write one subtotal of every counter, and *rights* permit
-  decrements of a bounded counter. *Succession* finds the member that inherits both after a leave.
-* An *absence* records a stopped member that has a data directory, and a *failure notice* records a
-  failed member that has none. Both delay the collection of tombstones.
-* A *loss* records that data has disappeared with a member.
-* A *clone* is a process that runs from a copy of another member's data directory.
 """
 
 from __future__ import annotations

@@ -1,16 +1,12 @@
 """Forwards each event that a component reports to the other components that it concerns.
 
-A component reports an event by calling a *hook*, which is a method of `EventRouter`. Most hooks
+A component reports an event by calling a hook, which is a method of `EventRouter`. Most hooks
 follow the life of another member, about which the components keep three kinds of state:
 
 * Views of the member table, such as the quorum, are updated on every member event.
 * State about one process, such as sequence numbers, ends when the member fails, leaves or restarts.
 * State about the member itself, such as its saved address, outlasts a failure. It ends at the
-  latest when the member is *reaped*, that is, removed from the member table.
-
-A *claim* is a signed SWIM statement about a member. An *observer* replicates data, but unlike a
-*full member*, it neither votes nor takes work. A *clone* is a process that runs from a copy of
-another member's data directory.
+  latest when the member is reaped.
 """
 
 from __future__ import annotations

@@ -1,14 +1,10 @@
 """Gives a running member a new name or a new key, after a name conflict or when it is a clone.
 
-A member that chose its name automatically takes another name if a *rival* process has the same one.
+A member that chose its name automatically takes another name if another process has the same one.
 
-A *clone* is a process that runs from a copy of the data directory of another running member, the
-*original*. The copy includes the identity key, so the clone generates a new key. The clone also
-gives up the *rights* that came with the copy, which are the amounts by which a process may
-decrement bounded counters. Otherwise both processes could spend the same rights.
-
-A *claim* is a signed SWIM statement about a member. Its *epoch* rises with every restart, and a
-claim with a higher epoch supersedes the earlier claims about that member.
+A clone has the identity key of the original member, so it generates a new key. The clone also gives
+up the rights that came with the copied data directory. Otherwise both processes could spend the
+same rights.
 """
 
 from __future__ import annotations
