@@ -1,6 +1,6 @@
 """Delta-state conflict-free replicated data types (CRDTs). This package does no I/O.
 
-Replicas update a value independently and exchange either *deltas*, which the mutators return, or
+Replicas update a value independently and exchange either deltas, which the mutators return, or
 full states. Messages may be reordered or duplicated, and may travel over any transport. Replicas
 that have seen the same updates are in the same state:
 
@@ -17,6 +17,21 @@ The package has four layers, and each imports only the layers before it:
 2. `types` has one file per data type. A type only defines its keys and payloads.
 3. `store` holds all the named values of a member, with the log that anti-entropy reads.
 4. `maintenance` backs up, restores and erases the data of a store.
+
+Besides the terms of the glossary, the layers share these:
+
+* *Kernel*: the state of one replica, which is a causal context and a map from keys to live writes.
+  A write is `(timestamp, replica, counter, payload)`, and is live until an update replaces it.
+* *Span*: consecutive dots of one replica, as `(replica, first, last)`.
+* *Dead dot*: a dot that is in a causal context, but whose write was overwritten or removed.
+* *Extra context*: the dots that count as seen for one key alone, because the key arrived ahead of
+  other updates.
+* *Section*: the prefix that all keys of one value share. It encodes the value's name and type.
+* *Visible*: said of a key that readers find. A key that has only a tombstone, hidden writes or an
+  extra context is invisible.
+* *Hidden*: said of a write whose TTL or name has expired. Readers skip it, but it still replicates.
+* *Archive*: the internal map that keeps the totals of removed counter parts, in case their writer
+  returns.
 """
 
 from coterie.crdt.core.clock import HybridClock
