@@ -9,6 +9,7 @@ have precedence over the other settings.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from inspect import unwrap
 from typing import Any, NamedTuple, Self
 
 from flask_caching import Cache
@@ -17,6 +18,9 @@ from flask_caching.backends.base import BaseCache
 from coterie.adapters import cachelib
 from coterie.adapters.cache_options import check_max_entries
 from coterie.adapters.serialization import ABSENT, Serializer
+
+DEFAULT_THRESHOLD = 500
+"""The value that Flask-Caching gives to `CACHE_THRESHOLD` if the application does not set it."""
 
 
 class CoterieCache(cachelib.CoterieCache, BaseCache):
@@ -33,7 +37,6 @@ class CoterieCache(cachelib.CoterieCache, BaseCache):
         Unless the options have a `name`, the key prefix also names the cache. Each prefix then has
         its own limits and statistics.
         """
-        del app
         options = {
             "key_prefix": config.get("CACHE_KEY_PREFIX"),
             "ignore_delete_many_errors": config.get("CACHE_IGNORE_ERRORS", False),
@@ -42,7 +45,7 @@ class CoterieCache(cachelib.CoterieCache, BaseCache):
         if not args and isinstance(options["key_prefix"], str):
             options.setdefault("name", options["key_prefix"])
         threshold = config.get("CACHE_THRESHOLD")
-        if "threshold" not in options and _is_set_by_application(threshold):
+        if "threshold" not in options and _is_set_by_application(app, threshold):
             options["threshold"] = check_max_entries("CACHE_THRESHOLD", threshold)
         return cls(*args, **options)
 
@@ -98,14 +101,18 @@ class _CustomSerializer:
         return ABSENT
 
 
-def _is_set_by_application(threshold: object) -> bool:
+def _is_set_by_application(app: object, threshold: object) -> bool:
     """Return whether `threshold` is a setting, and not the default that Flask-Caching fills in.
 
-    That default of 500 suits a cache in one process, and the Redis backend ignores it. A site that
-    comes from Redis would lose most of its entries. An application may also ask for 500, however,
-    and a backend receives only the merged settings, so only the object's identity tells them apart.
+    That default suits a cache in one process, and the Redis backend ignores it. A site that comes
+    from Redis would lose most of its entries, so 500 counts as the default in case of doubt.
     """
-    defaults = Cache.init_app.__code__.co_consts
-    return threshold is not None and not (
-        threshold == 500 and any(threshold is default for default in defaults)
-    )
+    if threshold != DEFAULT_THRESHOLD:
+        return threshold is not None
+    if getattr(app, "config", {}).get("CACHE_THRESHOLD") == threshold:
+        return True
+    # A backend receives `Cache(config=…)` only merged with the defaults. The 500 is the
+    # application's if `init_app` has a 500 of its own, which is another object.
+    code = getattr(unwrap(Cache.init_app), "__code__", None)
+    defaults = [each for each in getattr(code, "co_consts", ()) if each == DEFAULT_THRESHOLD]
+    return bool(defaults) and all(each is not threshold for each in defaults)

@@ -69,6 +69,17 @@ def test_threshold_applies_only_if_the_application_sets_it():
         open_cache(threshold="many")
 
 
+def test_default_threshold_is_ignored_even_if_its_origin_is_unknown(monkeypatch):
+    init_app = Cache.init_app
+    monkeypatch.setattr(
+        Cache, "init_app", lambda cache, app, config: init_app(cache, app, config=config)
+    )
+    assert count_kept(open_cache(), 600) == 600
+    app = Flask(__name__)
+    app.config.update(CACHE_TYPE=BACKEND, CACHE_KEY_PREFIX=str(uuid4()), CACHE_THRESHOLD=500)
+    assert 300 < count_kept(Cache(app), 600) <= 500
+
+
 def test_threshold_of_one_prefix_spares_other_prefixes():
     large = open_cache()
     large.set("key", "value")
