@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 from starlette.requests import Request
@@ -16,6 +17,9 @@ from coterie.node import internal_api
 from coterie.node.coordination.cache_usage import CacheStatistics
 
 MAX_LARGEST_KEYS = 1000
+
+URL_CREDENTIALS = re.compile(r"(?<=://).*@", re.DOTALL)
+"""A Django cache is named after its `LOCATION`, which may still be the URL of a Redis server."""
 
 LARGEST = {"type": "integer", "minimum": 1, "maximum": MAX_LARGEST_KEYS}
 LIMIT = {"type": ["integer", "null"]}
@@ -39,20 +43,25 @@ class CacheStatisticsRoutes(Resource):
         counts. ``?name=`` selects one cache, and ``?largest=`` adds that many of the largest keys.
         """
         name, count = request.query_params.get("name"), _largest_count(request)
-        every_cache = internal_api.cache_statistics(self.node)
-        caches = [cache_object(each) for each in every_cache if name in (None, each.name)]
+        caches = []
+        for statistics in internal_api.cache_statistics(self.node):
+            cache = cache_object(statistics)
+            if name is not None and cache["name"] != URL_CREDENTIALS.sub("", name):
+                continue
+            if count:
+                with translate_errors():
+                    sizes = await internal_api.largest_cache_keys(self.node, statistics.name, count)
+                cache["largest"] = [each._asdict() for each in sizes]
+            caches.append(cache)
         if name is not None and not caches:
             raise Problem(404, f"there is no cache named {name!r}")
-        for cache in caches if count else ():
-            with translate_errors():
-                sizes = await internal_api.largest_cache_keys(self.node, cache["name"], count)
-            cache["largest"] = [each._asdict() for each in sizes]
         return json_response({"caches": caches})
 
 
 def cache_object(statistics: CacheStatistics) -> dict[str, Any]:
-    """Return the JSON form of `statistics`."""
+    """Return the JSON form of `statistics`, without any user name and password in the name."""
     content = statistics._asdict()
+    content["name"] = URL_CREDENTIALS.sub("", statistics.name)
     content["storage"] = "sharded" if content.pop("is_sharded") else "replicated"
     return content
 

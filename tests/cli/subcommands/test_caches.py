@@ -20,6 +20,7 @@ from coterie.adapters.cachelib import CoterieCache
 pages = CoterieCache({PAGES.removeprefix("cachelib ")!r}, threshold=50, max_bytes=100_000)
 pages.set_many({{"small": b"x", {LARGEST_KEY!r}: bytes(9000), "medium": bytes(3000)}})
 pages.get("small"), pages.get_many("small", "medium", "missing")
+CoterieCache("redis://ann:p@ss@db/1").set("key", "text")
 tiny = CoterieCache("tiny", threshold=3)
 [tiny.set(str(number), "text") for number in range(10)]
 cache("sharded").set("page", "text"), cache("sharded").get("page")
@@ -64,6 +65,17 @@ def test_table_has_the_hit_rate_and_escapes_the_name(site, capsys):
     cells = dict(zip(header.split()[1:], row.split()[3:], strict=True))
     assert (cells["ENTRIES"], cells["MAX_BYTES"], cells["HIT_RATE"]) == ("3", "100000", "75.0%")
     assert row.isprintable()
+
+
+def test_password_in_a_name_is_never_shown(site, capsys):
+    shown = "cachelib redis://db/1"
+    for options in site:
+        assert shown in read_caches(capsys, options)
+        assert "p@ss" not in run_ok(capsys, *options, "caches")
+    for name in shown, "cachelib redis://ann:p@ss@db/1":
+        caches = read_caches(capsys, site[0], name, "--largest", "1")
+        assert [entry["key"] for entry in caches.pop(shown)["largest"]] == ["key"]
+        assert not caches
 
 
 def test_largest_keys_are_sorted_and_escaped(site, capsys):
