@@ -1,8 +1,8 @@
 """Reads and writes plan files.
 
 A file contains a plan in JSON or TOML. The optional `found` table records the violated invariant,
-the canary and the trace hash of the failing run. `tests/seeds/` has the plans that have exposed bugs,
-and a test runs all of them.
+the canary and the trace hash of the failing run. `tests/seeds/` has the plans that have exposed
+bugs, and a test runs all of them.
 """
 
 from __future__ import annotations
