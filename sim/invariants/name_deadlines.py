@@ -1,14 +1,14 @@
-"""Tracks the deadlines that clients set with `expire`, and recognizes the drops that are due.
+"""Decides whether a deadline that a client set with `expire` explains why a name lost its data.
 
-`expire` schedules the removal of everything under a name. The removal is no client call, so the
-oracle, which checks reads against the clients' calls, would report it as data loss. This module
-tells the oracle of each removal that a deadline justifies. Any other removal remains a violation.
+The oracle checks reads against the clients' calls. An expiry is no such call, so the oracle would
+report it as data loss. Suppose that a client sets a cart to expire at noon. The oracle then asks:
 
-When a deadline passes, members *hide* the earlier writes, and list them in a replicated *cutoff*.
-Hiding can be undone, because a clock may be wrong, or an *extension*, which moves the deadline, may
-be in flight. A cutoff is *confirmed* once the deadline has certainly passed, and *final* once
-extensions no longer apply. A cutoff that is both is *irrevocable*, and the members then *drop* its
-writes. `Cutoff.resumed` lists the replicas that have written to the name after the deadline.
+* `is_hiding`: may a member show the cart as empty? It may from noon on, unless it knows that a
+  client has moved or cancelled the deadline. Such a member still stores the items.
+* `take_drops`: has a member removed the items for good, and was it allowed to?
+* `may_remove`: can that removal affect a given item? It can if the item was added before noon.
+
+Wrong clocks widen each answer. A loss that no deadline explains remains a violation.
 """
 
 from __future__ import annotations
@@ -28,21 +28,30 @@ from coterie.sim.invariants.processes import Origin, Process
 
 @dataclass(slots=True)
 class Deadline:
-    """A client's request to drop a name."""
+    """A client's call of `expire`."""
 
     writer: Process
     set_at: int
     due_at: int
-    assigned_at: int
+    """The true time at which the name should expire."""
+    stored_due_at: int
     """The time that the writer stored. It precedes `due_at` if the writer's clock was behind."""
     context: CausalContext
-    """The updates that the writer had after the request."""
+    """The updates that the writer had after the call."""
     replacements: list[CausalContext] = field(default_factory=list)
-    """The context after each later request that cancelled or changed the deadline."""
+    """The context after each later call that moved or cancelled this deadline."""
+
+    def is_void_for(self, process: Process) -> bool:
+        """Return whether `process` must ignore this deadline, because it has seen a later one."""
+        # A writer with a wrong clock stores its deadline again once it knows the right time. That
+        # write can be concurrent with the replacement, and win.
+        if self.writer.had_wrong_time:
+            return False
+        return any(map(process.peer.store.context.covers, self.replacements))
 
 
 class Drop(NamedTuple):
-    """The irreversible expiry of a name."""
+    """The permanent removal of the writes that preceded a deadline."""
 
     origin: Origin
     due_at: int
@@ -57,7 +66,7 @@ class NameDeadlines:
         self._drops: set[tuple[str, int]] = set()
         """The name and the time of each cutoff that `take_drops` has yielded."""
         self._cutoffs: dict[tuple[str, str], Cutoffs] = {}
-        """The cutoffs by replica and name, as of the replica's previous step."""
+        """The cutoffs by replica and name, as of the previous call of `take_drops`."""
 
     def record(self, process: Process, name: str, after: int | None, now: int) -> None:
         """Record that `name` expires `after` nanoseconds from now. None cancels the deadline."""
@@ -68,31 +77,8 @@ class NameDeadlines:
                 deadline.replacements.append(context)
         if after is not None:
             stored = Deadlines(process.peer.store).current(name)
-            assigned_at = due_at(stored) - WALL_CLOCK_START_NS if stored else now + after
-            deadlines.append(Deadline(process, now, now + after, assigned_at, context))
-
-    def take_drops(self, process: Process, now: int) -> Iterator[tuple[str, Drop]]:
-        """Yield each new irrevocable cutoff of `process` that a deadline allows, with its name."""
-        store = process.peer.store
-        for name, deadlines in self._deadlines.items():
-            previous = self._cutoffs.get((store.replica, name), {})
-            self._cutoffs[store.replica, name] = stored = Deadlines(store).cutoffs(name)
-            updates = store.writes_of(cutoffs_key(name))
-            if not updates:
-                continue
-            for time, cutoff in _irrevocable_cutoffs(stored, previous).items():
-                if (name, time) in self._drops:
-                    continue
-                # Only a write after the deadline allows a drop despite an extension (DATA-49).
-                has_later_write = bool(cutoff.resumed)
-                if any(self._is_due(d, process, now, is_final=has_later_write) for d in deadlines):
-                    self._drops.add((name, time))
-                    origin = Origin(process, now, dot_of(updates[0]))
-                    yield name, Drop(origin, due_at(cutoff.deadline) - WALL_CLOCK_START_NS)
-
-    def may_remove(self, drop: Drop, change: Origin) -> bool:
-        """Return whether `drop` may remove a change whose writer has not seen the drop."""
-        return change.at <= drop.due_at + self._exemptions.clocks.slack or self._has_wrong_time()
+            stored_due_at = due_at(stored) - WALL_CLOCK_START_NS if stored else now + after
+            deadlines.append(Deadline(process, now, now + after, stored_due_at, context))
 
     def hidden_names(self, process: Process) -> set[str]:
         """Return the names of which a client of `process` does not see all writes."""
@@ -104,37 +90,64 @@ class NameDeadlines:
 
     def is_hiding(self, process: Process, name: str, now: int) -> bool:
         """Return whether `process` hides writes of `name`, and a deadline allows that."""
-        store = process.peer.store
         if name not in self._deadlines or name not in self.hidden_names(process):
             return False
-        is_final = any(cutoff.is_final for cutoff in Deadlines(store).cutoffs(name).values())
-        return self._has_wrong_time() or any(
-            self._is_due(deadline, process, now, is_final=is_final)
-            for deadline in self._deadlines[name]
-        )
+        if self._any_process_had_wrong_time():
+            return True
+        cutoffs = Deadlines(process.peer.store).cutoffs(name).values()
+        # A final cutoff stays in force even if its deadline is moved or cancelled.
+        is_final = any(cutoff.is_final for cutoff in cutoffs)
+        deadlines = self._deadlines[name] if is_final else self._deadlines_in_force(process, name)
+        return any(self._may_have_passed(deadline, process, now) for deadline in deadlines)
 
-    def _has_wrong_time(self) -> bool:
+    def take_drops(self, process: Process, now: int) -> Iterator[tuple[str, Drop]]:
+        """Yield each new drop by `process` that a deadline allows, with its name."""
+        store = process.peer.store
+        for name, all_deadlines in self._deadlines.items():
+            previous = self._cutoffs.get((store.replica, name), {})
+            self._cutoffs[store.replica, name] = current = Deadlines(store).cutoffs(name)
+            updates = store.writes_of(cutoffs_key(name))
+            if not updates:
+                continue
+            for time, cutoff in _irrevocable_cutoffs(current, previous).items():
+                if (name, time) in self._drops:
+                    continue
+                # If a client has used the name again after the deadline, it has started a new
+                # value. Moving or cancelling the deadline then comes too late (DATA-49).
+                is_reused = bool(cutoff.resumed)
+                deadlines = all_deadlines if is_reused else self._deadlines_in_force(process, name)
+                if any(self._may_have_passed(deadline, process, now) for deadline in deadlines):
+                    self._drops.add((name, time))
+                    origin = Origin(process, now, dot_of(updates[0]))
+                    yield name, Drop(origin, due_at(cutoff.deadline) - WALL_CLOCK_START_NS)
+
+    def may_remove(self, drop: Drop, change: Origin) -> bool:
+        """Return whether `drop` may remove a change whose writer has not seen the drop."""
+        is_before_deadline = change.at <= drop.due_at + self._exemptions.clocks.slack
+        return is_before_deadline or self._any_process_had_wrong_time()
+
+    def _any_process_had_wrong_time(self) -> bool:
         return any(process.had_wrong_time for process in self._exemptions.by_replica.values())
 
-    def _is_due(self, deadline: Deadline, process: Process, now: int, *, is_final: bool) -> bool:
-        """Return whether `process` may act on `deadline`. With `is_final`, ignore extensions."""
-        exemptions, seen = self._exemptions, process.peer.store.context
-        # A replaced deadline is void, unless its writer had a wrong clock. That writer stores a
-        # corrected deadline, which can be concurrent with the replacement.
-        is_replaced = not is_final and any(map(seen.covers, deadline.replacements))
-        if is_replaced and not deadline.writer.had_wrong_time:
-            return False
-        latest = now + exemptions.clocks.slack
-        if deadline.due_at <= latest or exemptions.clocks.most_clocks_were_wrong(deadline.set_at):
+    def _deadlines_in_force(self, process: Process, name: str) -> list[Deadline]:
+        return [deadline for deadline in self._deadlines[name] if not deadline.is_void_for(process)]
+
+    def _may_have_passed(self, deadline: Deadline, process: Process, now: int) -> bool:
+        """Return whether `process` may believe that `deadline` has passed."""
+        clocks = self._exemptions.clocks
+        latest_reading = now + clocks.slack
+        if deadline.due_at <= latest_reading or clocks.most_clocks_were_wrong(deadline.set_at):
             return True
-        # A writer whose clock was behind stored too early a time, which applies until corrected.
-        has_passed = deadline.assigned_at <= latest
-        return has_passed and exemptions.clocks.may_lack_correction(process, deadline.writer)
+        if deadline.stored_due_at > latest_reading:
+            return False
+        # The writer's clock was behind, so it stored too early a time. Only the writer can correct
+        # that time, and `process` acts on the early time if the correction cannot reach it.
+        return clocks.may_lack_correction(process, deadline.writer)
 
 
-def _irrevocable_cutoffs(stored: Cutoffs, previous: Cutoffs) -> Cutoffs:
-    """Return the irrevocable cutoffs of a name, given its cutoffs after and before a step."""
-    if stored:
-        return {time: cutoff for time, cutoff in stored.items() if cutoff.is_irrevocable}
-    # A confirmed cutoff can also be removed together with its name, within one step.
+def _irrevocable_cutoffs(current: Cutoffs, previous: Cutoffs) -> Cutoffs:
+    """Return the cutoffs of a name whose writes may be removed for good."""
+    if current:
+        return {time: cutoff for time, cutoff in current.items() if cutoff.is_irrevocable}
+    # Between two checks, a confirmed cutoff can become irrevocable and be removed with its name.
     return {time: cutoff for time, cutoff in previous.items() if cutoff.is_confirmed}
