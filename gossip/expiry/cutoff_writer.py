@@ -1,34 +1,13 @@
 """Writes the deadline and the cutoffs of a name, and keeps the two consistent.
 
-A *name* identifies a replicated value, and its *deadline* says when the value expires. When the
-deadline passes, each member hides the writes that it holds and lists them in a *cutoff*. The member
-does not remove them yet, because another member may have extended the deadline concurrently.
+`CutoffWriter` turns the local state of a name (`ExpiredName`) into updates of the store. The stored
+cutoffs change in three ways:
 
-A name can expire repeatedly, so it has one cutoff per deadline. The cutoffs up to the time
-`expired_at`, in milliseconds, *apply*: their writes count as expired on this member. The cutoffs
-change as follows:
-
-    publish        This member's cutoff, which was only in memory (`unpublished`), is merged into
-                   the replicated cutoff.
+    publish        This member's unpublished cutoffs are merged into them.
     before_write   The application writes to the expired name. The cutoff records where the expired
-                   writes of this replica end (`resumed`), and becomes *final*: it replaces its
-                   deadline, and only the `remaining` deadlines stay.
-    _retract       The deadline was extended or a clock was wrong, so the cutoff is emptied. A
-                   cutoff whose time has certainly passed is *confirmed*, and is not retracted.
-
-A deadline is a write with two times. `STAMP` says when it was made, in nanoseconds, and `PAYLOAD`
-says when it is due, in milliseconds.
-
-The store has two *leaves* per name, which are keys with their concurrent writes: one for the
-deadlines and one for the cutoffs. `names.refresh` derives the local state of a name from the clock
-and these leaves. `names.upcoming` has the deadlines that have not passed, and `names.expired` has
-the `state` of each name with cutoffs:
-
-    deadlines_leaf, cutoffs_leaf   Copies of the two leaves, from which the rest was derived.
-    unpublished                    This member's cutoffs that are not in the store yet.
-    cutoffs                        The stored and the unpublished cutoffs, merged, by time.
-    expired_at                     The time of the latest cutoff that applies.
-    remaining                      The concurrent deadlines and cancellations that have not expired.
+                   writes of this replica end (`resumed`), and becomes final.
+    _retract       The deadline was extended or a clock was wrong, so an unconfirmed cutoff is
+                   emptied.
 """
 
 from __future__ import annotations

@@ -1,16 +1,7 @@
 """Cutoffs: the replicated records of which writes to a name preceded a deadline.
 
-A *name* identifies a replicated value, and its *deadline* is a replicated write that says when the
-value expires. Only the writes made before that time expire. Another member may have extended the
-deadline concurrently, so those writes are merely hidden from readers, which can be undone. They are
-removed only once the cutoff is *irrevocable*.
-
-    State         Fields                        Meaning
-    tentative     neither flag                  The deadline has passed on some member's clock.
-    confirmed     `is_confirmed`                It is too late for a new extension.
-    final         `is_final`                    The name is in use again, or no extension arrived.
-    irrevocable   both flags                    The expired writes may be removed.
-    retracted     `held` is empty, not final    The deadline was extended, or a clock was wrong.
+A cutoff begins with neither `is_confirmed` nor `is_final`, when its deadline passes on some
+member's clock. It can gain the two flags in either order.
 
 The cutoffs of a name are one entry of an internal map. Readers merge its concurrent values, and a
 writer stores the result of that merge, so no member's contribution is lost.

@@ -1,14 +1,10 @@
 """Compares the deadlines of names with a clock that may be wrong.
 
-A *name* identifies a replicated value, such as a whole map. `Node.expire` gives it a *deadline*: a
-`Write` whose payload is the time, in milliseconds, at which the value expires. A member first
-*hides* an expired value from readers, and removes it later. The local clock suffices to hide a
-value, because hiding can be undone. A removal needs certainty, which comes from the clocks of other
-members.
+The local clock suffices to hide an expired name, because hiding can be undone. A removal needs
+certainty, which comes from the clocks of other members.
 
-A *step* is a jump of the local clock. If this process set a deadline while its clock was an hour
-behind, the deadline is an hour early. After the step that repairs the clock, the deadline's
-*correction* is that hour.
+If this process set a deadline while its clock was an hour behind, the deadline is an hour early.
+Once the clock has been set right, `correction` returns that hour.
 """
 
 from __future__ import annotations
@@ -45,7 +41,7 @@ class ClusterDeadlineClock:
         self._expiry = expiry
 
     def time_left(self, deadline: Write) -> int:
-        # Reading the clock may reveal a step, so it must precede the correction.
+        # Reading the clock may reveal that it has jumped, so it must precede the correction.
         left: int = deadline[PAYLOAD] * MILLISECOND - self._now()
         return left + self.correction(deadline) if self._expiry.has_clock_steps else left
 

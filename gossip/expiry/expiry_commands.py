@@ -1,11 +1,7 @@
 """The calls with which an application sets or reads the deadline of a name, or drops the name.
 
-A *name* identifies a replicated value, and its *deadline* is a replicated write that says when the
-value expires. When the deadline passes, the member only *hides* the value's writes from readers,
-because another member may have extended the deadline concurrently. The writes are removed later.
-
 The timer that hides a name may not have run yet, so each call begins by hiding the name if its
-deadline has passed. Hiding can take several steps, so a call also completes it for its own name
+deadline has passed. Hiding can take several slices, so a call also completes it for its own name
 whenever any name has hidden writes (`store.hidden.names`).
 """
 

@@ -1,8 +1,6 @@
 """Recognizes a call to `expire` that has lost a race against the previous deadline of its name.
 
-A *name* identifies one replicated value, such as a counter. `Node.expire` gives a name a
-*deadline*, at which the whole value disappears, and `Node.ttl` returns the time that is left.
-`expire` normally raises `KeyError` if nothing is stored under the name.
+`Node.expire` normally raises `KeyError` if nothing is stored under the name.
 
 An application writes to a name, and calls `expire` if `ttl` returns None. If the node runs in its
 own thread, the name can expire between the write and `ttl`. The write has then expired with the

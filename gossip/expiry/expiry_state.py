@@ -1,20 +1,7 @@
 """Derives when a name last expired, from its deadlines and cutoffs. Reads no store and no clock.
 
-A *name* identifies a replicated value. Its *deadline* is a `Write` whose payload is the time, in
-milliseconds, at which the value expires. `write[STAMP]` says when a write was made, in nanoseconds.
-Members may set or cancel the deadline concurrently, and the latest write is in force.
-
-Suppose that A extends a deadline while B is cut off. If B deleted the value at the old deadline, it
-would destroy data that A has rightly kept. B therefore only *hides* the value's writes from
-readers, and lists them in a replicated *cutoff*, which is identified by the deadline's time. The
-writes are removed later, once no extension can arrive. A cutoff:
-
-* *applies* if its writes count as expired.
-* is *unpublished* until the member that created it has written it to the store.
-* is *confirmed* once its time has certainly passed, so that it is too late for a new extension.
-* is *final* once it replaces its deadline, because the name is in use again or no extension came.
-
-Release 0.5 cannot hide writes. It *drops* (deletes) the name together with its deadline instead.
+Members may set or cancel a deadline concurrently, and the latest write is in force. A cutoff
+applies if its writes count as expired on this member.
 
 Each row of this table is one stage of `derive_state`:
 

@@ -1,32 +1,24 @@
 """Decides which member takes the next step in the removal of an expired name, and when.
 
-`Node.expire` gives a replicated value, which is identified by its *name*, a deadline. The value
-cannot simply be deleted on time, because another member may just have extended the deadline. The
-value goes through these stages instead, with a wait before each further step:
+An expired name goes through these stages, with a wait between them:
 
     Stage                                                       The next step waits for
     ---------------------------------------------------------   -----------------------------------
     1. The deadline passes. Readers no longer see the writes,   `Wait.CONFIRMATION`: other members'
-       and a replicated *cutoff* lists them.                    clocks have passed the deadline too.
-    2. The cutoff is *confirmed*, which forbids extensions.     `Wait.STABILITY`
-    3. No extension has arrived: the cutoff is *irrevocable*.   `Wait.NEXT_SLICE`: other work has
+       and a cutoff lists them.                                 clocks have passed the deadline too.
+    2. The cutoff is confirmed, which forbids extensions.       `Wait.STABILITY`
+    3. No extension has arrived: the cutoff is irrevocable.     `Wait.NEXT_SLICE`: other work has
        The writes are removed, a slice at a time.               had a turn.
     4. All writes are removed.                                  `Wait.STABILITY`
     5. The cutoff is removed.                                   `Wait.NOTHING`
 
 `RemovalSteps.advance` takes one step, and returns the wait. This module only implements the waits.
-`Wait.STABILITY` lasts until all members have the name's *barrier*, which is the causal context
-after the previous step. A minority that has been absent for too long is not waited for.
+`Wait.STABILITY` lasts until all members have the updates up to the previous step
+(`ExpiredName.barrier`). A minority that has been absent for too long is not waited for.
 
-A name can expire repeatedly, so its state (`ExpiredName`) has several cutoffs. Only the `latest`
-matters here, whose time is `expired_at`.
-
-The live full member with the lowest name takes each step. (A *full member* is any member but an
-observer, which takes no work.) The other members step in after a delay, whose only purpose is to
-avoid duplicate work. If many names have expired, each member removes the names whose deadlines it
-has set, so that it cannot set deadlines faster than the names are removed.
-
-Work is done in short *slices*. The *pacer* grants several per wakeup while many updates arrive.
+The live full member with the lowest name takes each step. The other members step in after a delay,
+whose only purpose is to avoid duplicate work. If many names have expired, each member removes the
+names whose deadlines it has set, so that it cannot set deadlines faster than the names are removed.
 """
 
 from __future__ import annotations

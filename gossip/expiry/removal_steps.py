@@ -1,25 +1,13 @@
-"""Removes the writes of an expired value, once no extension of its deadline can bring them back.
+"""Removes the writes of an expired name, once no extension of its deadline can bring them back.
 
-A *name* identifies a replicated value, and `Node.expire` gives it a replicated *deadline*. When the
-deadline passes, each member *hides* the writes that it has from readers, which can be undone, and
-lists them in a replicated *cutoff*. Removing them at once would destroy data if a member that is
-cut off had extended the deadline. The removal therefore takes these steps:
+Removing the writes at the deadline would destroy data if a member that is cut off had extended the
+deadline. The removal therefore takes these steps:
 
     Cutoff        Waits until                      Step
     unconfirmed   its time has certainly passed    Confirm it, which forbids further extensions.
     confirmed     the confirmation is stable       Make it final, because no extension has arrived.
     irrevocable   (no wait)                        Remove its writes, in slices.
     irrevocable   that removal is stable           Remove the cutoff itself.
-
-An update is *stable* once every member has it. A name's *barrier* is the causal context that must
-become stable before the next step. A *final* cutoff has replaced its deadline, and a write after
-the deadline makes a cutoff final early. *Irrevocable* means confirmed and final. A *retracted*
-cutoff was withdrawn, because the deadline was extended or a clock was wrong.
-
-A name can expire repeatedly, so its `ExpiredName` has the cutoffs by time. `latest` is the last
-cutoff that has taken effect, `expired_at` is its time, and `remaining` has the unexpired deadlines
-and cancellations. A deadline is *upcoming* until it passes on this member's clock. Sets of writes,
-such as a cutoff's `held`, are `Bounds`: the last counter of each replica.
 """
 
 from __future__ import annotations

@@ -1,18 +1,10 @@
 """Applies the deadlines in a saved state: a backup, or the data directory of another member.
 
-A *name* identifies a replicated value, and its *deadline* is a replicated write whose payload is
-the time at which the value expires. Only the writes made before that time expire. When a deadline
-passes, the members record these writes in a replicated *cutoff*, as the last counter of each
-replica. A cutoff is identified by the time of its deadline. It is *final* once it applies
-regardless of any extension of the deadline.
-
 A member that learns of a deadline after it has passed cannot tell which writes preceded it, so the
 merge of an old backup would bring back expired data. The saved state itself can tell, because a
 write after a deadline is always saved together with a cutoff. If the state has a deadline without a
 cutoff, or was saved before the deadline, all of its writes to that name are earlier, and this
 module adds them to a cutoff.
-
-A *leaf* is a store key with its concurrent writes, latest first. A `Fragment` is a set of leaves.
 """
 
 from __future__ import annotations

@@ -1,18 +1,16 @@
 """Finds out which updates the other members have, and tells them which this member has.
 
-A causal context lists the updates that a member has seen. It is too long for every probe, so probes
-and acks carry its hash (`data_hash.py`). Equal hashes reveal the other member's context at no cost.
-If the hashes differ, each of the two members sends its context in a `ContextReport`.
+A causal context is too long for every probe, so probes and acks carry its hash (`data_hash.py`).
+Equal hashes reveal the other member's context at no cost. If the hashes differ, each of the two
+members sends its context in a `ContextReport`.
 
-The hash ends with a checksum of the stored values (the *leaves*). Members with equal contexts must
-have equal values, so a difference in that part alone is passed to `DivergenceRepair`. A probe omits
-the checksum while its sender has updates that are not *committed*, that is, saved on its disk.
+The hash ends with a checksum of the leaves. Members with equal contexts must have equal leaves, so
+a difference in that part alone is passed to `DivergenceRepair`. A probe omits the checksum while
+its sender has uncommitted updates.
 
-A member *pushes* its new writes to the others, and *pulls* the updates that it has missed from
-another member's *log* of recent updates. If the log no longer has them, a *range sync* compares all
-keys instead. Every context that arrives, in whichever message, ends up in `record`. There it may
-show that this member has to pull, or that all members have committed some updates, which can then
-be *truncated* from the log. An *epoch* identifies one process lifetime of a member.
+Every context that arrives, in whichever message, ends up in `record`. There it may show that this
+member has to pull, or that all members have committed some updates, which can then be truncated
+from the log.
 """
 
 from __future__ import annotations
@@ -211,12 +209,9 @@ class ContextExchange:
 
 
 def _without(context: CausalContext, dots: CausalContext) -> CausalContext:
-    """Return `context` without `dots`, relative to the same baseline if possible.
-
-    A baseline is a version vector that the members share, and that their contexts need not repeat.
-    """
+    """Return `context` without `dots`, relative to the same baseline if possible."""
     baseline = context.baseline
-    # A version vector has no holes, so drop the baseline if some of `dots` are part of it.
+    # A baseline is a version vector, which has no holes, so drop it if it has some of `dots`.
     if any(low <= baseline.vector.get(replica, 0) for replica, low, _ in dots.spans()):
         return CausalContext(context.beyond(dots))
     return CausalContext(context.without_baseline().beyond(dots), baseline)

@@ -2,9 +2,10 @@
 
 The hash has two parts:
 
-* The *context digest* is equal on two members exactly when they have seen the same updates.
-* The *leaf digest* is a checksum of the stored values. Members with the same updates must have the
-  same values, so a difference in this part alone indicates corruption.
+* The digest of the causal context is equal on two members exactly when they have seen the same
+  updates.
+* The digest of the leaves is a checksum of the stored values. Members with the same updates must
+  have the same values, so a difference in this part alone indicates corruption.
 
 In a probe, the leaf digest also confirms that the sender has committed all of its updates. Suppose
 that B has a delete only in memory, and that A, seeing equal hashes, truncates the delete from its

@@ -1,14 +1,13 @@
 """Tells lost updates from updates that are still on their way, so that only the former are pulled.
 
-A writer *pushes* its own updates to other members, and a member *pulls* the updates that it has
-missed. While members write, some member is always ahead of this member. Pulling the difference
-would fetch it twice, and would add most to the load of a member that is already slow.
+While members write, some member is always ahead of this member. Pulling the difference would fetch
+it twice, and would add most to the load of a member that is already slow.
 
-A writer's *replica* is the ID under which its process numbers its updates. Each push states the
-counter up to which the writer has finished pushing (`sent_through`), and whether further pushes are
-queued (`has_more`). Suppose that a push has `sent_through` 7, and that this member lacks the
-writer's updates 5 and 9. Update 5 will not come by push, and is pulled. Update 9 is expected for a
-limited time, and `PullClient` postpones a pull that would fetch only expected updates.
+Each push states the counter up to which the writer has finished pushing (`sent_through`), and
+whether further pushes are queued (`has_more`). Suppose that a push has `sent_through` 7, and that
+this member lacks the writer's updates 5 and 9. Update 5 will not come by push, and is pulled.
+Update 9 is expected for a limited time, and `PullClient` postpones a pull that would fetch only
+expected updates.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Merges received fragments, and buffers those that have overtaken an update they depend on.
-
-A *fragment* is a delta: some keys with their writes and a causal context. A *short context* names
-only the updates that those keys depend on, and a *batch* is an atomic group of writes.
-"""
+"""Merges received fragments, and buffers those that have overtaken an update they depend on."""
 
 from __future__ import annotations
 

@@ -1,20 +1,18 @@
 """Tracks which updates each other member is known to have.
 
-Each member in the member table has at most one `MemberProgress`. The member's acknowledgments and
-its *reports*, which are the causal contexts that it sends, advance this record.
-`ProgressTracker.forget` discards the record when the member's process ends, because the next
-process may have lost data. The unfinished exchanges with that process, such as pulls, end too.
+Each member in the member table has at most one `MemberProgress`, which advances with the
+acknowledgments and the causal contexts that the member sends. `ProgressTracker.forget` discards the
+record when the member's process ends, because the next process may have lost data. The unfinished
+exchanges with that process, such as pulls, end too.
 
-The store keeps its recent updates in a log, and *truncates* the updates that the other members no
-longer need. A new member may still lack truncated updates, until it has compared all keys with
-another member (a *range sync*). Two rules allow for such a member:
+A new member may lack updates that were truncated from the log, until it has finished a range sync.
+Two rules allow for such a member:
 
-* A push normally has a *short context*, with only the dots that its own keys depend on. A member
-  may receive such a push only if it has `store.stable`, the updates that were truncated because all
-  known members had them. Otherwise it could keep a write whose removal the sender has forgotten.
-* A message lists the *batches* (atomic groups of writes) that it depends on, so that the receiver
-  never shows part of a batch. Truncated batches are normally omitted. They are *relisted* when a
-  member appears that has not reported yet.
+* A member may receive a push with a short context only if it has the truncated updates
+  (`store.stable`). Otherwise it could keep a write whose removal the sender has forgotten.
+* A message lists the batches that it depends on, so that the receiver never shows part of a batch.
+  Truncated batches are normally omitted. They are listed again when a member appears that has not
+  reported its context yet.
 """
 
 from __future__ import annotations
@@ -53,9 +51,9 @@ class MemberProgress:
     has_disk: bool = False
     accepts_short_context: bool = False
     """Whether the member is known to have `store.stable`. `ProgressTracker` caches this here."""
-    _reached: CausalContext | None = None
+    _covered_report: CausalContext | None = None
     """The latest value of `reported` that the local context has covered."""
-    _target: CausalContext | None = None
+    _pending_report: CausalContext | None = None
     """An earlier value of `reported`, which is retained until the local context covers it."""
 
     def record(self, updates: CausalContext, durability: Durability) -> None:
@@ -77,13 +75,13 @@ class MemberProgress:
         """
         if self.reported is None:
             return None
-        if self._reached is self.reported or local.covers(self.reported):
-            self._reached, self._target = self.reported, None
-        elif self._target is None:
-            self._target = self.reported
-        elif local.covers(self._target):
-            self._reached, self._target = self._target, self.reported
-        return self._reached
+        if self._covered_report is self.reported or local.covers(self.reported):
+            self._covered_report, self._pending_report = self.reported, None
+        elif self._pending_report is None:
+            self._pending_report = self.reported
+        elif local.covers(self._pending_report):
+            self._covered_report, self._pending_report = self._pending_report, self.reported
+        return self._covered_report
 
 
 class Exchanges(Protocol):
@@ -131,6 +129,7 @@ class ProgressTracker:
             elif not context.covers(progress.reported):
                 # A newer report has overtaken this one.
                 return
+            # `seen` is the very object `reported` until an acknowledgment replaces it.
             has_acks = progress.seen is not progress.reported
             progress.seen = _union(progress.seen, context) if has_acks else context
             progress.reported = context
@@ -154,10 +153,7 @@ class ProgressTracker:
         return progress is not None and progress.has(updates, durability)
 
     def members_with(self, updates: CausalContext, durability: Durability) -> tuple[str, ...]:
-        """Return the other running members that are known to have `updates`.
-
-        The result omits observers, which are members on which no other member depends.
-        """
+        """Return the other running full members that are known to have `updates`."""
         others = self._membership.full_others()
         return tuple([each.name for each in others if self.has(each.name, updates, durability)])
 

@@ -1,11 +1,7 @@
 """The keys with local updates that have not been pushed yet.
 
-A *push* sends the current state of some keys to other members, without a request from them. The
-queue therefore holds no values, only each key and its unsent dots. A `Span` is a run of consecutive
-dots: `(replica, first counter, last counter)`.
-
-A *batch* is a group of writes that readers must see atomically, so its keys leave the queue
-together. `store.log` maps each recent dot to its key, and thus gives the keys of a batch.
+A push sends the current state of its keys, so the queue holds no values, only each key and its
+unsent dots. The keys of a batch leave the queue together, because readers must see them atomically.
 """
 
 from __future__ import annotations

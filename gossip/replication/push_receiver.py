@@ -1,11 +1,8 @@
 """The receiving side of a push: merges the new writes that their writer has sent directly.
 
-A `Push` carries a *fragment*: some keys with their writes. Instead of the writer's full causal
-context, it has a *short context*, which names only the updates that those keys depend on. A push
-that needs the full context is sent as a `Delta` instead, and merged like the response to a pull.
-
-Pushes may be lost, duplicated or reordered. In a *pull*, this member requests the updates that its
-own causal context lacks, and so fetches whatever the pushes fail to deliver.
+A `Push` carries a fragment with a short context. A push that needs the writer's whole causal
+context is sent as a `Delta` instead, and merged like the response to a pull. Pushes may be lost,
+duplicated or reordered, and pulls fetch whatever they fail to deliver.
 """
 
 from __future__ import annotations
@@ -68,7 +65,6 @@ class PushReceiver:
         # A key that arrived ahead of other updates has an extra context until the store catches up.
         if self._store.extra_contexts:
             self._pruner.schedule(now)
-        # Updates leave the store's log once they are stable, that is, all members have them.
         self._stability.schedule_truncation(now)
         self._expected_pushes.on_push(push, sender.name, replica, now)
         self._ack_server.on_merged(now)

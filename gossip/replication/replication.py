@@ -1,16 +1,4 @@
-"""`Replication`, which assembles the parts of delta replication for the rest of the peer.
-
-An update reaches a member in one of three ways. Each is the fallback of the previous one:
-
-1. *Push.* The writer sends the update directly to all members.
-2. *Pull.* Every probe carries a hash of the sender's causal context, which lists the updates that
-   it has seen. If the hashes differ, the two members exchange their contexts, and the member that
-   is behind requests exactly what it is missing from the other's log.
-3. *Range sync.* If the log no longer has those updates, the members compare ranges of keys.
-
-A converged cluster sends no replication traffic at all. Messages may be lost, duplicated or
-reordered, because merging is idempotent and commutative. See `docs/explanation/replication.md`.
-"""
+"""`Replication`, which assembles the parts of delta replication for the rest of the peer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Session numbers, which match the responses of pulls and range syncs with their requests.
+"""Numbers the requests of pulls and range syncs, so that responses can be matched with them.
+
+The wire format calls the number `session`. It is unrelated to the sessions of the encryption.
 
 A small request triggers a large response, so a replayed request could be used for amplification.
 Each request therefore has a higher number than its sender's previous one, and is served only once.
@@ -10,10 +12,10 @@ from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
 
 NO_SESSION = 0
-"""The session of a `Pull` that asks only for a causal context, and of a `Delta` that is pushed."""
+"""The number of a `Pull` that asks only for a causal context, and of a `Delta` that is pushed."""
 
 REPLAY_WINDOW_SESSIONS = 1024
-"""How many of a member's most recent session numbers count as replays: minutes' worth for the
+"""How many of a member's most recent request numbers count as replays: minutes' worth for the
 busiest member. Older numbers are accepted, because otherwise a single forged pull with a huge
 number would lock out the real member forever.
 """
@@ -25,10 +27,10 @@ class SessionNumbers:
     def __init__(self, shared: PeerContext) -> None:
         self._last_allocated = shared.random.stream("replication").getrandbits(32)
         self._latest_sessions: dict[str, tuple[int, int]] = {}
-        """The epoch and the latest session number of each requester."""
+        """The epoch and the latest request number of each requester."""
 
     def allocate(self) -> int:
-        """Return the session number for a new request."""
+        """Return the request number for a new request."""
         self._last_allocated += 1
         return self._last_allocated
 
@@ -41,5 +43,5 @@ class SessionNumbers:
         return True
 
     def forget(self, name: str) -> None:
-        """Discard the session number of a member that is gone or has restarted."""
+        """Discard the request number of a member that is gone or has restarted."""
         self._latest_sessions.pop(name, None)

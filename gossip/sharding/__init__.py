@@ -1,17 +1,22 @@
 """Sharded maps: entries that are stored on only a few members.
 
+In this package, "replica" is short for shard replica, and a set of shards is a bitmap in an `int`.
+Each replica has its own causal context, `seen`. Of two concurrent writes to a key, the one with the
+later timestamp, or `stamp`, wins.
+
 Terms:
 
-* Keys are hashed into 1,024 *shards*. A set of shards is a bitmap in an `int`.
-* A *participant* is a member that has announced its sharding settings. Each shard has a *preference
-  list* of participants, and the first few are its *holders*, which should store it.
-* A *replica* is one member's copy of a shard. It is *complete* once it has caught up with the
-  others. Only a complete replica may report that a key does not exist.
-* A *dot* is the ID of a write. A replica's *causal context*, `seen`, is the set of dots that it has
-  seen. Of two concurrent writes to a key, the one with the later timestamp, or `stamp`, wins.
-* A write goes from its *originator* to an *executor*, which applies and replicates it.
-* A former holder *hands off* its replica: it drops the replica once the holders have its data.
-* A stopped participant is *absent* if it may have data, and *awaited* if it is likely to return.
+* *Participant*: a member that has announced its sharding settings and its replicas.
+* *Preference list*: the ranking of the participants for one shard. The first few are the shard's
+  holders.
+* *Originator*: the member whose application makes a sharded write, and sends it to an executor.
+* *Fence*: the lowest timestamp with which any attempt may have applied an atomic operation.
+* *Rebalancing round*: one comparison of some local replicas with those of other members, which
+  respond with a `ReplicaReport` for each shard.
+* *Unverified replica*: a replica that became complete while its member was alone, and has not been
+  compared since.
+* *Retained replica*: a replica that a leaving member has handed off, but keeps on its disk as a
+  spare. It may be outdated.
 
 Reading order:
 

@@ -1,24 +1,20 @@
-"""Decides when a local shard replica is *complete*, so that it may report a key as missing.
+"""Decides when a local shard replica is complete, so that it may report a key as missing.
 
-A *holder* is a member that is assigned the shard. In each *round*, a holder with an incomplete
-replica gets a report from the other members, and takes the first of these steps that applies:
+In each rebalancing round, a holder with an incomplete replica gets a report from the other members,
+and takes the first of these steps that applies:
 
 1. If a member has further writes, fetch them. This waits if the shard has enough replicas, so that
    short-lived processes and brief absences move no data.
 2. If a member that has announced a replica does not respond, wait. Any other silent member counts
    as partitioned, and keeps its writes until the holders confirm them.
-3. If any replica is complete, or was before a restart (*once complete*), become complete.
-4. If a stopped member had the shard and is likely to return (it is *awaited*), wait for it.
-5. Otherwise *bootstrap*: become complete with the writes that there are.
+3. If any replica is complete, or was before a restart, become complete.
+4. If an awaited member had the shard, wait for it.
+5. Otherwise, bootstrap the shard: become complete with the writes that there are.
 
 A bootstrap can be wrong. Suppose that a new member starts alone, bootstraps every shard, and then
 meets a cluster with data. Its empty replicas would report every key as missing. A replica that
-became complete without any report is therefore *unverified*, and becomes incomplete again (it is
-*revoked*) if the shard turns out to exist elsewhere.
-
-A report's flags say whether the responder's replica is `COMPLETE`, is once complete
-(`WAS_COMPLETE`), or is a possibly outdated spare (`RETAINED`). The bitmaps `once_complete` and
-`retained` say the same of the local replicas. A member is *ready* once it has finished starting.
+became complete without any report is therefore unverified, and becomes incomplete again if the
+shard turns out to exist elsewhere.
 """
 
 from __future__ import annotations
@@ -90,8 +86,8 @@ class CatchUp:
     def _incomplete_sources(self, shard_id: int, ahead: list[str], round_: Round) -> list[str]:
         """Choose whom to fetch from among `ahead`, whose incomplete replicas have further writes.
 
-        A *retained* replica is a spare that its member kept when it left. This replica would serve
-        its outdated entries, so it is fetched last, and not while a better source may yet appear.
+        This replica would serve the outdated entries of a retained replica, so a retained replica
+        is fetched last, and not while a better source may yet appear.
         """
         reports = round_.reports[shard_id]
         current = [name for name in ahead if not reports[name].flags & RETAINED]

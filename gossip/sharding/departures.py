@@ -1,13 +1,8 @@
 """Remembers the last replicas that were on members without a data directory, to detect a loss.
 
-When such a member stops, the shards of which no running member has a complete (caught-up) replica
-are *orphaned*. If no such replica turns up, another member *rebuilds* the shard: it declares its
-own replica complete, even if that is empty. Only then is the loss reported.
-
-A *participant* is a member that takes part in sharding. Each announces an `Inventory` with bitmaps
-of its complete replicas and of the empty replicas among them. A shard is *sufficiently replicated*
-if its replicas are on as many members, hosts and zones as its *holders*, the members to which it is
-assigned.
+When such a member stops, some shards may be left without a complete replica on any running member.
+If no such replica turns up, another member rebuilds the shard by declaring its own replica
+complete, even if that is empty (`catch_up.py`). Only then is the loss reported.
 """
 
 from __future__ import annotations

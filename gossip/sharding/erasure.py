@@ -5,9 +5,10 @@ every member removes the writes from all its replicas. Their dots stay in the ca
 neither a transfer nor a backup brings them back. Each changed replica also gains a new dot, which
 makes the next comparison with a replica that still has the writes start a repair.
 
-An absent member may have writes that no running member has seen. It is therefore left an *order* in
-an internal map, which it executes and removes when it returns. An order holds no keys, only
-*selectors*: the hash of a map's name, followed by the hash of a key if only one entry is meant.
+An absent member may have writes that no running member has seen. An order to erase them therefore
+waits in an internal map, and the member executes and removes it when it returns. The order must not
+reveal the erased keys, so it selects the entries by the hash of their map's name, followed by the
+hash of a key if only one entry is meant.
 
 `node/erasure/sharded.py` coordinates the members.
 """

@@ -1,14 +1,12 @@
 """Tracks which replicas of a leaving member the members that stay have received.
 
-A leaving member hands off each replica to the shard's *holders*, the members that are now assigned
-the shard. A replica is *complete* if it has caught up with the others.
-
-A replica is *endangered* until one member that stays has confirmed its data. An announcement is no
-confirmation: during an outage, two leaving members would each rely on the other's replica.
+A leaving member hands off each replica to the shard's new holders. The replica's data is in danger
+until one member that stays has confirmed it. An announcement is no confirmation: during an outage,
+two leaving members would each rely on the other's replica.
 
 Once all holders have confirmed, the replica is dropped, unless the shard would then be on too few
 members, hosts or zones. Otherwise, members that stop in turn would move all data to the last disk.
-Such a replica is *retained* in the data directory instead (`replicas.py`).
+Such a replica is retained in the data directory instead (`replicas.py`).
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 An entry can reach a member without the IDs of the operations that produced it, for example through
 a repair. An unknown ID therefore does not prove that an operation has not been applied. Each record
 also links the timestamp of its write to the timestamp of the entry that it replaced. An operation
-has a *fence*, below which it never writes, so it is certainly not part of an entry if these links
-lead from the entry to a timestamp below the fence. Forgetting a record only breaks such a chain.
+never writes below its fence, so it is certainly not part of an entry if these links lead from the
+entry to a timestamp below the fence. Forgetting a record only breaks such a chain.
 
 For example, an increment with the fence 100 is retried on an entry with the timestamp 130. With
 records of 90 -> 120 and 120 -> 130, both for other operations, the increment can be applied. If the

@@ -1,12 +1,12 @@
 """Reads the current version of an entry before an atomic operation modifies it.
 
 Suppose that A and B store a shard, and A misses `put("n", 10)` during an outage that is too short
-for a suspicion. A's replica still counts as *complete*, or caught up. If A executed an increment of
-"n" from its own replica, it would overwrite the acknowledged 10 with the old value plus one.
+for a suspicion. A's replica still counts as complete. If A executed an increment of "n" from its
+own replica, it would overwrite the acknowledged 10 with the old value plus one.
 
-The executing member therefore reads the entry from the other replicas first, and uses the version
-with the latest timestamp. It waits only briefly for them, so that a member which has just failed
-does not block the operation.
+The executor therefore reads the entry from the other replicas first, and uses the version with the
+latest timestamp. It waits only briefly for them, so that a member which has just failed does not
+block the operation.
 """
 
 from __future__ import annotations
@@ -141,6 +141,7 @@ class ReadBeforeWrite:
             found = response[0]
             read.latest = max(read.latest, found, key=_stamp)
             read.has_complete_response |= found.authority >= AUTHORITATIVE
+            # `HAS_OWN_WRITES`, the highest authority, means that the replica has seen `local_dot`.
             has_seen_local_write, has_key = found.authority == HAS_OWN_WRITES, found.stamp > 0
             read.is_removed |= has_seen_local_write and not has_key
         if read.pending.pop(name, None) is not None and not read.pending:

@@ -1,10 +1,8 @@
-"""Defines when a shard is *sufficiently replicated*.
+"""Decides whether a shard has enough replicas.
 
-Rebalancing uses this test, as does a member that waits to become ready or to leave.
-
-The *holders* of a shard are the members that are assigned to store it. A shard is sufficiently
-replicated if its replicas span as many members, hosts and zones as its holders do. The replicas
-need not be on the holders themselves.
+The replicas of a shard are sufficient if they span as many members, hosts and zones as its holders
+do. The replicas need not be on the holders themselves. Rebalancing applies this rule, as does a
+member that waits to become ready or to leave.
 
 Counting members is not enough. Suppose that hosts A and B run two members each, and B restarts.
 Its members hand off their replicas, so every shard still has two, but both are on A. If that

@@ -1,9 +1,9 @@
 """Drops the replica of a shard that is no longer assigned to this member, once that is safe.
 
-The members that are assigned a shard are its *holders*. In each *round*, this member compares its
-replica with theirs. Each holder reports whether its replica has caught up (`COMPLETE`), has all
-writes of the local replica (`HAS_ALL`), and has further writes (`HAS_MORE`). The local replica
-serves reads and writes until every holder confirms the first two.
+In each round, this member compares its replica with those of the holders. Each holder reports
+whether its replica is `COMPLETE`, has all writes of the local replica (`HAS_ALL`), and has further
+writes (`HAS_MORE`). The local replica serves reads and writes until every holder confirms the first
+two.
 
 A report says nothing about writes that arrive during the round. The replica is therefore dropped
 only if its `version`, which counts its changes, is the same as at the start of the round.
@@ -11,9 +11,6 @@ only if its `version`, which counts its changes, is the same as at the start of 
 Suppose that the member tables of A and B disagree, and each takes the other for the holder. Both
 have all the data, so both would confirm, and both would drop it. A report therefore confirms
 nothing if its sender is handing off the shard too (`HANDING_OFF`).
-
-A set of shards is a bitmap. `once_complete` has the local replicas that are complete, or were
-complete before this member restarted.
 """
 
 from __future__ import annotations

@@ -1,20 +1,20 @@
 """Looks up which members have a replica of a shard, with one poll for many requesters.
 
-A *holder* is a member that is assigned a shard. Before a new holder serves reads, it runs a *round*
-in which it compares its replica with every participant in sharding, and gets a *report* from each.
-Asking only the announced replicas would fail: C may just have stored a write in place of a slow
-holder, and no announcement shows that yet.
+Before a new holder serves reads, it compares its replica with every participant. Asking only the
+announced replicas would fail: C may just have stored a write in place of a slow holder, and no
+announcement shows that yet.
 
 When one of 100 members leaves, however, about 20 new holders would each ask all the others, and
-almost all of the 2,000 reports would say "no replica". The holders therefore send a *lookup* to one
-member, the *aggregator*, which polls all participants once for all waiting lookups. Each holder
-then compares its replicas only with the members that the lookup has not ruled out.
+almost all of the 2,000 reports would say "no replica". The holders therefore send a lookup to one
+member, which acts as an aggregator and polls all participants once for all waiting lookups. Each
+holder then compares its replicas only with the members that the lookup has not ruled out.
 
-**Safety.** A lookup replaces a comparison only if that comparison would have found no replica:
+A lookup is safe, because it replaces a comparison only if that comparison would have found no
+replica:
 
 1. Only a member's own response rules it out. The member builds the response from the replicas that
    it stores, complete or not, and it stores a write before it confirms that write. It also lists
-   the shards that it *awaits*: those of stopped members that are likely to return.
+   the shards of the members that it awaits.
 2. The response is causally later than the start of the holder's round. The aggregator answers a
    request only from a poll that it began after receiving the request, and nobody keeps a result for
    a later round. The response therefore reflects every write confirmed before the round.

@@ -1,21 +1,17 @@
 """Chooses the shards that a rebalancing round compares, and the members to compare them with.
 
-A shard's *holders* are the members that are assigned the shard, and a replica is *complete* once it
-has caught up with the others. A round asks:
+A round asks:
 
 * all members about a holder's incomplete replica, because any of them may have writes;
 * all members before tombstones are purged, for the same reason;
-* the other holders about a complete replica that has changed (a *repair*) or has expired entries;
-* the holders about a replica that this member no longer holds (a *handoff*).
+* the other holders about a complete replica that has changed or has expired entries;
+* the holders about a replica that this member is handing off.
 
 An idle cluster should do no work, so only the shards in `ShardReplicas.unsettled` are examined.
 Every change to a replica adds its shard to that set. The planner removes the shard once its replica
 has matched the other holders, or while it waits for a repair.
 
-A *participant* is a member that takes part in sharding. A stopped participant is *absent* if it may
-have data, and *awaited* if it is also likely to return. *Catch-up* fetches what an incomplete
-replica lacks. A *match* is a comparison that found no difference. It remains valid until the
-replica changes, or the members that `_match_key` identifies do.
+A `Match` remains valid until the replica changes, or the members that `_match_key` identifies do.
 """
 
 from __future__ import annotations
@@ -44,7 +40,7 @@ MAX_BLOCKED_BACKOFF_NS = 30 * SECOND
 
 
 class BlockedRetry(NamedTuple):
-    """The next retry of the *blocked* replicas, which wait for a stopped member's data."""
+    """The next retry of the replicas that wait for a stopped member's data."""
 
     at: int
     inputs: object

@@ -1,10 +1,4 @@
-"""Collects the reports of one rebalancing round, and answers questions about them.
-
-In a *round*, this member asks other members about some shards. Each *report* has flags that
-describe the responder's replica of one shard. A replica is *complete* once it has caught up with
-the others, and a *holder* is a member that is assigned the shard. A stopped member that may return
-with data is *absent*, and it is *awaited* if its return is likely.
-"""
+"""Collects the reports of one rebalancing round, and answers questions about them."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """The requests with which a member backs up and restores shards.
 
-A *snapshot* is the state of a complete replica, including its causal context. A backup fetches it
-into a scratch `Shard`. A restore merges it into the replicas like the state of any other replica,
-so a write that they have already seen stays deleted, even after its tombstone has been purged.
+A backup fetches the state of a complete replica, including its causal context, into a scratch
+`Shard`. A restore merges this snapshot into the replicas like the state of any other replica, so a
+write that they have already seen stays deleted, even after its tombstone has been purged.
 
 `node/backup/sharded_backup.py` and `sharded_restore.py` decide which requests to send.
 """

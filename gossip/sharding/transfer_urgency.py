@@ -1,7 +1,4 @@
-"""Ranks shard transfers by the risk of losing the shard if the leaving members are killed.
-
-A *holder* is a member that is assigned the shard, and a *complete* replica has caught up.
-"""
+"""Ranks shard transfers by the risk of losing the shard if the leaving members are killed."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Transfers the data that a comparison has found missing, one bounded RPC at a time.
 
 For each shard, the sender encodes the writes that are not in the receiver's causal context. This
-member either *fetches* such writes from another member, or *pushes* them to it.
+member either fetches such writes from another member, or sends them to it.
 """
 
 from __future__ import annotations

@@ -1,17 +1,16 @@
 """Defines and parses the requests and responses of a write to a sharded map.
 
-The *originator* sends a `WriteRequest` to one member, the *executor*. That member applies it, and
-sends a `ReplicateRequest` to the other replicas, such as the *holders* that are assigned the shard.
-A *dot* is the ID of a write, and a *leaf* is one key with its concurrent writes.
+The originator sends a `WriteRequest` to the executor, which applies it and sends a
+`ReplicateRequest` to the other replicas.
 
 The originator chooses the write's timestamp. If the key has a later write, or the timestamp is so
-old that the request may be a delayed copy, the write is *superseded*: the originator must retry
-with a later timestamp. The executor may *park* (keep) a large value, so that the retry can omit it.
+old that the request may be a delayed copy, the response is `SUPERSEDED`, and the originator must
+retry with a later timestamp. The executor may keep a large value, so that the retry can omit it.
 
-An *atomic operation*, such as an increment, depends on the current value, so a retry must not apply
+An atomic operation, such as an increment, depends on the current value, so a retry must not apply
 it again. A record of the operation is therefore replicated with its write. An entry can also reach
-a member without that record, so the request has a *fence*, below which no attempt has written. An
-executor that lacks the record of any write since the fence responds with `UNCERTAIN`.
+a member without that record, so the request has a fence. An executor that lacks the record of any
+write since the fence responds with `UNCERTAIN`.
 """
 
 from __future__ import annotations

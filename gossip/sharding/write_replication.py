@@ -1,19 +1,19 @@
-"""Replicates a write that this member has executed, and acknowledges it to its *originator*.
+"""Replicates a write that this member has executed, and acknowledges it to its originator.
 
-The entry goes to the *holders*, which are assigned the shard, and to every other member with a
-*complete* (caught-up) replica, since these serve reads. If they are slow, this member *hedges*: it
-also sends the entry to *fallbacks*, the next members in the shard's preference list. The write is
-acknowledged once as many members have it as the replication factor requires.
+The entry goes to the holders, and to every other member with a complete replica, since these serve
+reads. If they are slow, this member hedges by also sending the entry to the next members in the
+shard's preference list. The write is acknowledged once as many members have it as the replication
+factor requires.
 
 These members need not include every replica that serves reads. If a replica misses the datagram
-with a logout, and a fallback confirms in its place, that replica still returns the session. The
-acknowledgment therefore says whether replicas are *lagging*, and the originator then waits for them
-with a second request. It already knows that the write has succeeded, so that wait can neither make
-the call fail nor send the write to a second executor.
+with a logout, and another member confirms in its place, that replica still returns the session. The
+acknowledgment therefore says whether any replicas are lagging behind, and the originator then waits
+for them with a second request. It already knows that the write has succeeded, so that wait can
+neither make the call fail nor send the write to a second executor.
 
 An incomplete replica may lack an entry with a later timestamp, which would win against the write.
 Every confirmation therefore reports the key's latest timestamp, and the write briefly waits for a
-complete replica. A *dot* is the ID of a write, and an *epoch* identifies one run of a member.
+complete replica.
 """
 
 from __future__ import annotations
