@@ -84,7 +84,7 @@ class TrustedTime:
 
 @dataclass(slots=True)
 class LocalClock:
-    """This member's wall clock, which is either *stable* since some time, or *outvoted*.
+    """This member's wall clock, which is either free of steps since some time, or outvoted.
 
     Running without a step does not make a clock right. A clock that has been an hour ahead for a
     week would win against two correct clocks that have just started. A clock that a majority

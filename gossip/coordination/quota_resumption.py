@@ -56,8 +56,8 @@ from .discarded_windows import Period
 from .quota_borrowing import ExactRateLimits, SavedUsage
 from .quota_grants import QuotaGrants, SavedGrants
 
-CLAIM_TIMEOUT_NS = 5 * SECOND
-"""How long an acceptor has to save a claim, before the claim is sent again."""
+RESERVATION_TIMEOUT_NS = 5 * SECOND
+"""How long an acceptor has to save a reservation, before the request is sent again."""
 
 MAX_HIT_DELAY_NS = SECOND // 2
 """How long hits wait for a resumption whose acceptors are all running."""
@@ -67,7 +67,7 @@ MAX_SAVED_PROCESSES = 16
 
 REFUSED = b""
 
-_claimants = fields.tuple_of(fields.blob_of(REPLICA_BYTES), MAX_SAVED_PROCESSES)
+_replica_list = fields.tuple_of(fields.blob_of(REPLICA_BYTES), MAX_SAVED_PROCESSES)
 
 
 class SavedProcess(NamedTuple):
@@ -116,12 +116,14 @@ class QuotaResumption:
         self._clock = clock
         self._clock_offset: int | None = None
         """Cluster time minus the uptime, as last confirmed by a majority of the clocks."""
-        saved, claims = persistence.take_quotas(), persistence.quota_claims()
+        saved, reservations = persistence.take_quotas(), persistence.quota_reservations()
         try:
             self._record = QuotaRecord(*unpack(saved, tuples=True)) if saved else None
             """The record that this process has yet to resume."""
-            self._claims = dict[str, tuple[int, bytes, int]](unpack(claims) if claims else {})
-            """Each name's latest claim, as (record epoch, claimant replica, claimant epoch)."""
+            self._reservations = dict[str, tuple[int, bytes, int]](
+                unpack(reservations) if reservations else {}
+            )
+            """Each name's latest reservation, as (record epoch, process replica, process epoch)."""
         except (TypeError, ValueError) as error:
             raise CrdtError(f"malformed quota record: {error!r}") from None
         self._found = self._record
@@ -131,8 +133,8 @@ class QuotaResumption:
         self._asked: dict[str, int] = {}
         """The epoch of each acceptor's process that is being asked."""
         self.has_work = persistence.is_durable
-        """Whether `run_pending` must be called at the end of each step."""
-        rpc.handlers[RpcKind.QUOTA_CLAIM] = self._on_claim
+        """Whether `run_pending` must be called at the end of each `Peer` call."""
+        rpc.handlers[RpcKind.QUOTA_RESERVATION] = self._on_claim
 
     # Saving.
 
@@ -164,7 +166,7 @@ class QuotaResumption:
         if self._clock.is_confirmed:
             self._clock_offset = time - self._clock.uptime
 
-    # Claiming.
+    # Reserving.
 
     def _usable_record(self) -> QuotaRecord | None:
         """Return the pending record, unless the name or the expected members have changed."""
@@ -172,7 +174,7 @@ class QuotaResumption:
         return record if record and (record.name, record.expected) == settings else None
 
     def run_pending(self, now: int) -> None:
-        """Confirm the clock and claim the record, once this member's name is settled."""
+        """Confirm the clock and reserve the record, once this member's name is settled."""
         if not self._shared.readiness.ready:
             return
         # If all members leave, the last ones have no clock to compare with when they save.
@@ -180,12 +182,12 @@ class QuotaResumption:
             self._confirm_clock()
         self._record = self._usable_record()
         if self._record is not None:
-            self._claim(self._record, now)
+            self._reserve(self._record, now)
         else:
             self.has_work = self._clock_offset is None and bool(self._quotas.names)
 
-    def _claim(self, record: QuotaRecord, now: int) -> None:
-        """Send the claim to the processes of the acceptors that have not been asked yet."""
+    def _reserve(self, record: QuotaRecord, now: int) -> None:
+        """Send the reservation to the processes of the acceptors that have not been asked yet."""
         missing = {*record.acceptors}.difference(self._agreed)
         running = [member for member in self._membership.full_members() if member.name in missing]
         unasked = [member for member in running if self._asked.get(member.name) != member.epoch]
@@ -197,7 +199,7 @@ class QuotaResumption:
                     partial(self._on_agreed, member.name, self._idle()), now
                 )
             else:
-                self._send_claim(record, member, now)
+                self._send_reservation(record, member, now)
         if unasked and len(running) == len(missing):
             self._quotas.is_resuming = True
             self._timers.set("wait", now + MAX_HIT_DELAY_NS, self._stop_waiting)
@@ -205,17 +207,17 @@ class QuotaResumption:
     def _stop_waiting(self, _: int) -> None:
         self._quotas.is_resuming = False
 
-    def _send_claim(self, record: QuotaRecord, acceptor: Claim, now: int) -> None:
-        claimants = [*(replica for replica, _, _ in record.processes[1:]), self._quotas.replica]
-        body, deadline = pack([record.name, record.epoch, claimants]), now + CLAIM_TIMEOUT_NS
+    def _send_reservation(self, record: QuotaRecord, acceptor: Claim, now: int) -> None:
+        replicas = [*(replica for replica, _, _ in record.processes[1:]), self._quotas.replica]
+        body, deadline = pack([record.name, record.epoch, replicas]), now + RESERVATION_TIMEOUT_NS
         on_response = partial(self._on_response, acceptor)
-        self._rpc.call(acceptor, RpcKind.QUOTA_CLAIM, body, deadline, now, on_response)
+        self._rpc.call(acceptor, RpcKind.QUOTA_RESERVATION, body, deadline, now, on_response)
 
     def _on_response(self, acceptor: Claim, body: bytes | None, now: int) -> None:
         if body is None:
             member = self._membership.get(acceptor.name)
             if self._record and member and member.epoch == acceptor.epoch and member.state.running:
-                self._send_claim(self._record, member, now)
+                self._send_reservation(self._record, member, now)
             elif self._asked.get(acceptor.name) == acceptor.epoch:
                 del self._asked[acceptor.name]
             return
@@ -255,20 +257,20 @@ class QuotaResumption:
         return periods
 
     def _on_claim(self, caller: Claim, body: bytes, _: int, respond: Responder, now: int) -> None:
-        """Agree to a claim once it is saved, unless it conflicts with an earlier claim."""
+        """Agree to a reservation once it is saved, unless an earlier reservation conflicts."""
         try:
-            name, epoch, claimants = unpack(body, tuples=True)
-            claim = fields.u64(epoch), _claimants(claimants)[-1], caller.epoch
+            name, epoch, replicas = unpack(body, tuples=True)
+            reservation = fields.u64(epoch), _replica_list(replicas)[-1], caller.epoch
         except (CrdtError, TypeError, ValueError, IndexError):
             return
         if name not in self._quotas.names:
             return
-        record_epoch, claimant, claimant_epoch = self._claims.get(name, (-1, b"", 0))
-        continues_claim = epoch == record_epoch and claimant in claimants
-        is_newer = epoch > record_epoch and epoch >= claimant_epoch
+        record_epoch, last_replica, last_epoch = self._reservations.get(name, (-1, b"", 0))
+        continues_claim = epoch == record_epoch and last_replica in replicas
+        is_newer = epoch > record_epoch and epoch >= last_epoch
         if continues_claim or is_newer:
-            self._claims[name] = claim
-            self._persistence.save_quota_claims(pack(self._claims))
+            self._reservations[name] = reservation
+            self._persistence.save_quota_claims(pack(self._reservations))
             self._persistence.when_durable(partial(respond, pack(self._idle())), now)
         else:
             respond(REFUSED, now)

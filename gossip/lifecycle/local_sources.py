@@ -70,11 +70,9 @@ class LocalSources:
 class StartupPlacement(Placement):
     """Assigns shards to members, and waits for a member on each local directory with shards.
 
-    A *participant* is a member that takes part in sharding. A shard's replica is *complete* once it
-    has caught up with the other participants, and may then report a key as missing.
-
-    Sharded calls and catch-up wait until the participants are known. Otherwise the replicas of an
-    outdated subdirectory would count as complete, although another subdirectory has newer entries.
+    Sharded calls and catch-up wait until the members that take part in sharding are known.
+    Otherwise the shard replicas of an outdated subdirectory would count as complete, and would
+    report keys as missing, although another subdirectory has newer entries.
     """
 
     def __init__(self, shared: PeerContext, announcements: Announcements) -> None:

@@ -62,7 +62,7 @@ class InternalMap(LWWMap):
         """Return whether this member has everything the writers of an entry had seen.
 
         The map must have been opened with `is_barrier`, which sends each writer's full causal
-        context along with its entries. The store keeps that context as the key's *extra context*
+        context along with its entries. The store keeps that context as the key's extra context
         until the store's own context covers it.
         """
         return self._kernel.context.covers(self._kernel.extra_context_of(self.store_key(key)))

@@ -65,9 +65,9 @@ class Timers(TimerScope):
         self.sequence = 0
         """The sequence number of the latest timer."""
         self.sequence_before_step = 0
-        """`sequence` at the end of the peer's previous step. Later timers are new."""
+        """`sequence` at the end of the previous `Peer` call. Later timers are new."""
         self.has_new = False
-        """Whether any timer has been set since the previous step."""
+        """Whether any timer has been set since the previous `Peer` call."""
         self.next: int | None = None
         """The deadline of the earliest timer."""
 

@@ -27,5 +27,5 @@ class RpcKind(IntEnum):
     """Asks the arbiter of a cache key to add an entry unless it exists."""
     CACHE_INCREMENT = 11
     """Asks the arbiter of a cache key to increment an entry."""
-    QUOTA_CLAIM = 12
+    QUOTA_RESERVATION = 12
     """Asks a member to agree that the caller resumes the saved quotas of an exact rate limit."""

@@ -78,7 +78,7 @@ class CommitScheduler:
             if key and (key.startswith(INTERNAL_KEY_PREFIX) or leaf_type(key) is BoundedCounter):
                 self._persistence.commit_soon()
         self._checked_counter = last
-        # A driver for an earlier release expects each write's records in the same step.
+        # A driver for an earlier release expects each write's records in the same `Peer` call.
         if not self._persistence.expects_confirmations:
             self._persistence.commit_soon()
 
@@ -101,7 +101,7 @@ class CommitScheduler:
         """Make the unsaved changes due no later than `deadline`."""
         if self._persistence.is_durable and (self._commit_at is None or deadline < self._commit_at):
             self._commit_at = deadline
-            # The step in which this timer fires finds the changes due.
+            # The `Peer` call in which this timer fires finds the changes due.
             self._timers.set("commit", deadline, lambda _: None)
 
     def emit(self, now: int) -> None:

@@ -225,7 +225,7 @@ def test_record_that_waits_for_an_acceptor_keeps_its_identity():
 
 
 @pytest.mark.parametrize("slow", ["n0", "n1"])
-def test_claimant_and_acceptor_wait_for_their_commits(slow):
+def test_resuming_process_and_acceptor_wait_for_their_commits(slow):
     cluster = QuotaCluster(2)
     assert cluster.hit("n0")
     assert cluster.hit("n1", RATE // 2)
@@ -277,7 +277,7 @@ def test_old_copy_does_not_vote_on_a_window_that_began_after_its_leave():
     cluster = QuotaCluster(per=60)
     cluster.stop("n0")
     copy = cluster.copy("n0")
-    # The process in between has no record, so the acceptors know of no claim.
+    # The process in between has no record, so the acceptors know of no reservation.
     cluster.net.disks["n0"] = {}
     cluster.start("n0")
     cluster.net.run(66 - cluster.net.now / SECOND)
@@ -340,7 +340,7 @@ def test_member_of_an_earlier_release_delays_the_resumption_until_its_upgrade():
     cluster = QuotaCluster(2)
     assert cluster.hit("n0")
     assert cluster.hit("n1", RATE // 2)
-    del cluster.net.peers["n1"].components.rpc.handlers[RpcKind.QUOTA_CLAIM]
+    del cluster.net.peers["n1"].components.rpc.handlers[RpcKind.QUOTA_RESERVATION]
     cluster.restart("n0")
     cluster.net.run(12)
     assert cluster.drain() == 0
@@ -388,12 +388,17 @@ def test_usage_of_evicted_keys_is_resumed(monkeypatch, waits, new_table_size):
         pack([[], 1, [b""]]),
     ],
 )
-def test_malformed_claim_gets_no_response(body):
+def test_malformed_reservation_gets_no_response(body):
     cluster = QuotaCluster(2)
     caller, responses = cluster.net.peers["n1"].components, []
     now, acceptor = cluster.net.now, caller.membership.get("n0")
     caller.rpc.call(
-        acceptor, RpcKind.QUOTA_CLAIM, body, now + SECOND, now, lambda b, _: responses.append(b)
+        acceptor,
+        RpcKind.QUOTA_RESERVATION,
+        body,
+        now + SECOND,
+        now,
+        lambda b, _: responses.append(b),
     )
     cluster.net.run(3)
     assert responses == [None]
