@@ -1,7 +1,7 @@
 """Records what a member knows about its own wall clock and those of the other members.
 
 Every clock is stored as an offset from the local uptime, which nobody can set. An offset thus stays
-constant until its clock is stepped (jumps).
+constant until a step, in which its clock jumps.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Holds the keys with which a member encrypts and decrypts datagrams.
 
-Members that know each other use pairwise session keys (see `sessions.py`). Until then, they use the
-join key.
+Members that know each other use pairwise session keys (see `sessions.py`). The join key serves only
+for the first contact.
 
 Version 0 of the keyring has only the configured secret, and is never saved.
 

@@ -1,7 +1,7 @@
 """Sends a starting member's admission requests, and records the responses.
 
-All running full members must admit the starting member, or a sample of them in a large cluster.
-Observers are asked only while no other full member runs, in case they have data.
+The starting member needs an admission from every running full member, or from a sample of them in a
+large cluster. Observers are asked only while no other full member runs, in case they have data.
 
 Two members may be unable to reach each other although both are healthy. After a request times out,
 the next request therefore also goes through a relay.

@@ -9,8 +9,7 @@ Each admission has a hash of its sender's list. The new member fetches each dist
 before it reports that it is ready.
 
 The fetched claims join the claims saved by an earlier run in `Membership.restored_claims`. They are
-not added to the member table, so a stale list never gets a running member declared failed. A member
-with a restored claim counts as absent unless it has left.
+not added to the member table, so a stale list never gets a running member declared failed.
 
 A missing member is forgotten after `Timing.reap_after`. The time that has passed is in the list and
 on the disk. Otherwise, workers that restart every hour would wait for a lost host forever.

@@ -10,9 +10,9 @@ it can correct its address or warn its operator. The trial is repeated with expo
 the pauses eventually let a stale entry expire.
 
 The trial tests the advertised address, and uses the source address as its control. The response to
-either is a `Table` message with the request's ID. `PathTrials` calls `_send_attempt` on a timer,
-and `_on_outcome` at the end. The outcome is `WORKING` once a test is answered, `BROKEN` if most
-controls but no tests are answered, and otherwise `UNKNOWN`.
+either request is a `Table` message with the request's ID. `PathTrials` calls `_send_attempt` on a
+timer, and `_on_outcome` at the end. The outcome is `WORKING` once a test is answered, `BROKEN` if
+most controls but no tests are answered, and otherwise `UNKNOWN`.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ The origin immediately sends an event to a few random members, and every member 
 in the same way on first receipt. The event reaches the whole cluster within a few round trips. It
 is then piggybacked on a limited number of further datagrams (see `transmit_queue.py`). Large events
 and high event rates use a cheaper path: the origin sends them as a burst, which the receivers
-acknowledge instead of forwarding it (see `bursts.py`).
+acknowledge and do not forward (see `bursts.py`).
 
 Large events are split into parts. Each part has its own sequence number, and the parts are
 reassembled after ordering (see `reassembly.py`).
@@ -23,11 +23,11 @@ that recover from a suspicion or failure, and occasionally with an `Ack` for as 
 runs. A member that detects a gap requests the missing events (see `gap_repair.py`). Events that no
 member has retained are reported as lost.
 
-A member may act as a relay, which passes events on to clients, such as the workers of a host agent,
-that outlive it. A client has missed the events between two relays. A relay therefore asks each
-member for the start of its stream, and also fetches the retained events from before that start. The
-application gets none of those, but the relay reports every advance of a stream as a `StreamEntry`,
-and the client picks the entries that follow its own position.
+A member may relay events to clients that outlive it, such as the workers of a host agent. A client
+has missed the events between two relays. A relay therefore asks each member for the start of its
+stream, and also fetches the retained events from before that start. The application gets none of
+those, but the relay reports every advance of a stream as a `StreamEntry`, and the client picks the
+entries that follow its own position.
 
 Retained events, buffered events, pending requests and the size of a repair response are all
 bounded.
