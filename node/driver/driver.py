@@ -1,35 +1,23 @@
-"""Drives a `gossip.Peer` on a real socket, under trio.
+"""Passes datagrams and the time to a `gossip.Peer`, and performs the effects that it requests.
 
-The *peer* is the protocol's state machine, and performs no I/O. The driver passes it datagrams and
-the time, and performs the *effects* that it requests, such as `Transmit` and `Persist`.
+Two tasks call the peer, and neither holds any protocol state:
 
-One task waits for the socket, and a second task waits for the peer's next deadline. Neither task
-holds protocol state; `gossip/__init__.py` describes what a peer requires of its driver. The socket
-is non-blocking and is always drained before timers fire, so a response that has arrived counts even
-if this process was paused past the deadline.
+* `run_receiver` waits for the socket, and drains it. The peer answers membership messages at once,
+  but only queues data in its backlog. The driver merges that data for a few milliseconds at a time
+  and drains the socket in between, so a large transfer cannot delay the response to a probe.
+* `run_timer` waits for the peer's next deadline, and takes a turn. It drains the socket before any
+  timer fires. Suppose that this process is paused for longer than a probe's timeout. The ack is
+  then waiting in the socket, and running the timers first would accuse a healthy member.
 
-Draining answers membership messages and only queues data. The data is then merged in short slices,
-with another drain after each slice, so a probe never waits for more than one slice.
-
-The peer's *backlog* is the received data that awaits its merge. A *flush* makes the peer process
-local changes, without running its timers. `FlushSchedule` calls `_flush` for an isolated change.
-If changes keep coming, it *delays* the flush, and the timer task's next wakeup includes the flush.
-
-A *turn* is one wakeup of the timer task. An application that writes a lot between two turns would
-outrun the peer's background work, such as expiry. The peer's `pacer` therefore measures the recent
-updates in `busy_slices`, which is 0 while the member is idle, and grants extra slices of work.
-`Turns` runs the `postponed_slices` that did not fit into the wakeup, and *extends* the turn after
-the application has run for a long time.
-
-The lock is `shared` if the node has its own thread. Its `starvation_guard` shortens the GIL's
-switch interval while other threads keep the driver from running.
+The node's other tasks call the peer through `apply`. Each of these calls ends in `perform`, which
+sends datagrams, queues records on the disk, delivers events, and moves the timer task's deadline.
+`writes.py` shows how the application's writes get there.
 """
 
 from __future__ import annotations
 
 import errno
 import logging
-import math
 from collections import Counter, deque
 from collections.abc import Callable
 from collections.abc import Set as AbstractSet
@@ -45,9 +33,9 @@ from coterie.gossip.effects import RetryJoin
 from coterie.gossip.wire.envelope import MAX_DATAGRAM
 from coterie.node.concurrency.node_lock import NodeLock, uninterrupted
 from coterie.node.driver.address_warnings import AddressWarnings
-from coterie.node.driver.flush_schedule import FlushSchedule
 from coterie.node.driver.join_port_rotation import JoinPortRotator
 from coterie.node.driver.turns import Turns
+from coterie.node.driver.writes import FlushSchedule
 from coterie.node.logs.events import log_event
 from coterie.node.network.error_queue import errno_name
 from coterie.node.peer_clock import clock, to_trio_deadline
@@ -113,9 +101,7 @@ class Driver:
         """The number of datagrams that could not be sent or delivered, by error name."""
         self._disk = disk
         if disk is not None:
-            # The peer has loaded these records, and they may be large.
-            disk.recovered = {}
-            disk.source = self
+            disk.attach(self)
             peer.commits.expect_confirmations()
         self._blocked = blocked
         self._on_effect = on_effect
@@ -124,19 +110,18 @@ class Driver:
         self.join_port_rotator = JoinPortRotator(system, sock, self._on_join_response)
         self._address_warnings = AddressWarnings(peer, system)
         self._logged_address = peer.address
-        self._woken = trio.Event()
+        self._turn_requested = trio.Event()
         self._waiters: dict[trio.Event, Callable[[], bool]] = {}
         """The events to set after a drain, each with the condition under which it is set."""
         self._sleep = trio.CancelScope()
         """The timer task's sleep. It ends no later than `_peer_deadline` and a delayed flush."""
         self._peer_deadline: int | None = None
         """Equals `peer.next_wake` after each call to `perform`."""
-        self._rtt = peer.components.membership.rtt
         self._turns = Turns(
             peer, lock, sock, drain_and_merge=self.drain, drain_and_wake=self._drain_and_wake
         )
         self.flushes = FlushSchedule(
-            peer, lock, flush=self._flush, wake_timer=self.wake, wake_timer_by=self._wake_by
+            peer, lock, flush=self._flush, request_turn=self.wake, request_turn_by=self._wake_by
         )
         self._flush_error: BaseException | None = None
         """The error of a flush that ran outside the driver's tasks. The timer task raises it."""
@@ -156,12 +141,38 @@ class Driver:
         """Whether the peer has requested effects that have not been performed yet."""
         return bool(self._effects or self.peer.components.outbox.effects)
 
-    async def run_receiver(self) -> None:
-        """Receive datagrams until cancelled."""
-        while True:
-            await self.system.readable(self.sock)
-            self.drain()
-            self.flushes.allow_immediate_flush()
+    # Calling the peer.
+
+    def apply(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call `function` in a critical section, then perform the peer's resulting effects."""
+        return self._run_locked(self._apply, partial(function, *args, **kwargs))
+
+    def _run_locked(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call `function` in a critical section, and watch for threads that monopolize the GIL."""
+        lock = self._lock
+        # A node with its own thread has a shared lock, which already watches that whole thread.
+        if lock.shared:
+            return lock.run_locked(function, *args, **kwargs)
+        lock.starvation_guard.on_work()
+        try:
+            return lock.run_locked(function, *args, **kwargs)
+        finally:
+            lock.starvation_guard.on_sleep()
+
+    def _apply(self, function: Callable[[], R]) -> R:
+        result = function()
+        self.perform()
+        return result
+
+    def _flush(self) -> None:
+        try:
+            self.apply(self.peer.flush, clock())
+        except BaseException as error:  # noqa: BLE001
+            # An exception in a callback of `run_sync_soon` would crash the whole trio loop.
+            self._flush_error = error
+            self.wake()
+
+    # Timers.
 
     async def run_timer(self) -> None:
         """Wake the peer at each of its deadlines, until cancelled."""
@@ -171,7 +182,7 @@ class Driver:
         try:
             while True:
                 await self._sleep_until_due()
-                await self._wake_peer()
+                await self._take_turn()
         finally:
             if not self._lock.shared:
                 self._lock.starvation_guard.close()
@@ -183,31 +194,24 @@ class Driver:
         if not self.peer.has_backlog and self.peer.do_idle_work():
             until = min(until, trio.current_time() + INDEXING_INTERVAL_SECONDS)
         with trio.move_on_at(until) as self._sleep:
-            await self._woken.wait()
-        if self._woken.is_set():
-            self._woken = trio.Event()
+            await self._turn_requested.wait()
+        if self._turn_requested.is_set():
+            self._turn_requested = trio.Event()
         if self._flush_error is not None:
             error, self._flush_error = self._flush_error, None
             raise error
 
-    async def _wake_peer(self) -> None:
-        """Run the peer's timers, and then any extra work that a busy application has caused."""
+    async def _take_turn(self) -> None:
         now = clock()
-        pacer = self.peer.pacer
-        extension_ns = self._turns.extension_ns(now) if pacer.busy_slices else 0
-        # Only timers can declare a member unresponsive, so a wakeup that merely flushes writes does
-        # not need to drain the socket first.
+        self._turns.on_turn_start(now)
+        # Only timers can declare a member unresponsive, so a turn that merely sends writes does not
+        # need to drain the socket first.
         if self.peer.is_due(now) or self.peer.has_backlog:
             now = await self.drain_socket()
-        self.flushes.is_requested = False
+        self.flushes.before_flush()
         self.apply(self.peer.wake, now)
-        has_extra_work = pacer.postponed_slices or extension_ns
-        if has_extra_work or pacer.busy_slices:
-            # Run the postponed slices and the extension, and start to time the application's work.
-            self._turns.finish(extension_ns)
-        if self.flushes.delayed_until != math.inf:
-            # `peer.wake` has included the delayed flush.
-            self.flushes.on_delayed_flush()
+        self._turns.finish_turn()
+        self.flushes.on_turn_end()
 
     def _drain_and_wake(self) -> None:
         """Drain the socket, and run the timers unless a response may still be unread."""
@@ -216,60 +220,20 @@ class Driver:
             self.apply(self.peer.wake, now)
 
     def wake(self) -> None:
-        """Make the timer task wake the peer."""
-        self._woken.set()
+        """Make the timer task take a turn."""
+        self._turn_requested.set()
 
     def _wake_by(self, deadline: float) -> None:
         self._sleep.deadline = min(self._sleep.deadline, deadline)
 
-    def _flush(self) -> None:
-        self.flushes.is_requested = False
-        try:
-            self.apply(self.peer.flush, clock())
-        except BaseException as error:  # noqa: BLE001
-            # An exception in a callback of `run_sync_soon` would crash the whole trio loop.
-            self._flush_error = error
-            self.wake()
+    # Receiving.
 
-    # The disk's `RecordSource`. Records reach the disk in three steps:
-    #
-    # 1. The peer *emits* its unsaved records as a `Persist` effect, and `perform` queues them on
-    #    the disk. `perform` also sets `is_disk_busy`, which makes the peer hold back further
-    #    records, so that repeated writes of a key replace each other in memory.
-    # 2. The disk calls `on_commit_start`, which collects the records that were held back.
-    # 3. The disk calls `on_committed`, which confirms the effects to the peer, oldest first.
-
-    def expect_commit(self, effect: Persist) -> None:
-        """Confirm `effect` once the records that the disk has received so far are durable."""
-        if effect.needs_confirmation and self._disk is not None:
-            self._awaiting_save.append(self._disk.save_count)
-
-    def has_unsaved(self) -> bool:
-        """Return whether the peer has records that it has not emitted."""
-        return self.peer.commits.has_unsaved
-
-    def on_commit_start(self) -> None:
-        """Add the peer's latest changes to the commit that is about to start."""
-        if self.has_unsaved():
-            self.apply(self.peer.commits.emit, clock())
-
-    def on_committed(self) -> None:
-        """Confirm the committed records to the peer, and let it emit further records."""
-        self.apply(self._confirm_commits, clock())
-        self.flushes.allow_immediate_flush()
-
-    def _confirm_commits(self, now: int) -> None:
-        disk = self._disk
-        assert disk is not None, "a commit without a disk"
-        while self._awaiting_save and disk.has_saved(self._awaiting_save[0]):
-            self._awaiting_save.popleft()
-            self.peer.confirm_persisted(now)
-        self.peer.commits.is_disk_busy = not disk.has_saved(disk.save_count)
-        if self.has_unsaved():
-            # Emit the records that were held back during the commit, or schedule them for later.
-            self.peer.commits.finish_step(now, is_running=self.peer.phase == "running")
-
-    # Datagrams and effects.
+    async def run_receiver(self) -> None:
+        """Receive datagrams until cancelled."""
+        while True:
+            await self.system.readable(self.sock)
+            self.drain()
+            self.flushes.allow_immediate_flush()
 
     async def wait_for_datagrams(
         self, timeout: float, until: Callable[[], bool] = lambda: True
@@ -293,11 +257,10 @@ class Driver:
         full of responses. The returned time is read right after the last drain and must not be
         refreshed: anything that arrives later must not count as overdue.
         """
-        now = clock()
         # A leaving member no longer detects failures, and a flood must not delay its exit.
-        for attempt in range(1 if self.peer.phase == "leaving" else MAX_CONSECUTIVE_DRAINS):
-            # Time only the drain. What arrived while other tasks ran is about to be read.
-            started_at = clock() if attempt else now
+        max_drains = 1 if self.peer.phase == "leaving" else MAX_CONSECUTIVE_DRAINS
+        for attempt in range(max_drains):
+            started_at = clock()
             # Merge only once, so that a long backlog does not delay the timers.
             is_empty = self.drain(merges=attempt == 0)
             now = clock()
@@ -308,36 +271,15 @@ class Driver:
                 await trio.lowlevel.checkpoint()
         return now
 
-    def apply(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call `function` in a critical section, then perform the peer's resulting effects."""
-        return self._run_step(self._apply, partial(function, *args, **kwargs))
-
-    def _run_step(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call `function` in a critical section, and watch for threads that monopolize the GIL."""
-        lock = self._lock
-        # A node with its own thread has a shared lock, which already watches that whole thread.
-        if lock.shared:
-            return lock.run_locked(function, *args, **kwargs)
-        lock.starvation_guard.on_work()
-        try:
-            return lock.run_locked(function, *args, **kwargs)
-        finally:
-            lock.starvation_guard.on_sleep()
-
-    def _apply(self, function: Callable[[], R]) -> R:
-        result = function()
-        self.perform()
-        return result
-
     def drain(self, *, merges: bool = True) -> bool:
         """Read up to `MAX_DATAGRAMS_PER_DRAIN` datagrams, and return whether the socket is empty.
 
-        If `merges` is true, also merge one slice of the received data.
+        If `merges` is true, also merge received data for up to `MERGE_SLICE_NS`.
         """
-        is_empty = self._run_step(self._drain_and_merge if merges else self._drain)
+        is_empty = self._run_locked(self._drain_and_merge if merges else self._drain)
         if self.peer.has_backlog:
             # The timer task merges the rest, alternating with the timers.
-            self._woken.set()
+            self.wake()
         return is_empty
 
     def _drain_and_merge(self) -> bool:
@@ -354,11 +296,7 @@ class Driver:
     def _drain(self) -> bool:
         has_received = is_empty = False
         now = clock()
-        pacer = self.peer.pacer
-        if self._turns.is_real_time and (pacer.busy_slices or pacer.has_many_writes):
-            # If the application has run for a long time, the datagrams have waited in the socket.
-            # This call then sets `is_reading_late`, to keep that wait out of the round-trip times.
-            self._turns.on_drain_start(now)
+        self._turns.on_drain_start(now)
         deadline = now + MAX_DRAIN_NS
         for _ in range(MAX_DATAGRAMS_PER_DRAIN):
             if now >= deadline:
@@ -367,9 +305,6 @@ class Driver:
                 datagram, source = self.sock.recvfrom(65536)
             except BlockingIOError:
                 is_empty = True
-                # The datagrams that waited while the application blocked the loop have all been
-                # read, so round-trip times are accurate again.
-                self._rtt.is_reading_late = False
                 break
             except OSError:
                 # The error concerns a sent datagram. Incoming datagrams are still queued.
@@ -380,7 +315,7 @@ class Driver:
             if address not in self._blocked:
                 self.peer.receive(datagram, address, now, defer_data=True)
             now = clock()
-        self._turns.drained_at = now
+        self._turns.on_drain_end(now, is_empty=is_empty)
         # A queued error can make the socket readable without making `recvfrom` fail.
         if not has_received:
             self._read_error_queue()
@@ -411,7 +346,7 @@ class Driver:
         self, sock: socket, datagram: bytes, source: Address, is_shared: bool
     ) -> None:
         is_new = all(member.address != source for member in self.peer.members())
-        # Flush earlier effects, so that only responses to this datagram are collected below.
+        # Perform earlier effects, so that only responses to this datagram are collected below.
         self.perform()
         self.peer.receive(datagram, source, clock(), on_retry_port=True, on_shared_port=is_shared)
         effects = self.peer.effects()
@@ -430,6 +365,8 @@ class Driver:
             self.peer.report_port_unreachable(quoted, clock())
         self.undelivered.update(undelivered_by_error)
 
+    # Effects.
+
     def perform(self) -> None:
         """Perform the peer's pending effects, and set the timer to the peer's next deadline."""
         # The queue persists between calls, so if an effect fails, the next call performs the rest.
@@ -442,9 +379,7 @@ class Driver:
             effect = effects[0]
             if isinstance(effect, Persist) and self._disk is not None:
                 # Save before dequeuing, so that an error cannot lose the records.
-                self._disk.save(effect.records)
-                self.peer.commits.is_disk_busy = True
-                self.expect_commit(effect)
+                self._save(self._disk, effect)
             effects.popleft()
             if isinstance(effect, Transmit):
                 self.transmit(effect)
@@ -496,3 +431,42 @@ class Driver:
                     if isinstance(error, gaierror) or error.errno in NO_ROUTE_ERRNOS:
                         self._address_warnings.on_no_route(self.sock, effect.destination)
                     return
+
+    # Saving. While a commit is pending, the peer holds back further records, so that repeated
+    # writes of a key replace each other in memory. The driver is the disk's `RecordSource`, through
+    # which the next commit collects those records.
+
+    def _save(self, disk: Disk, effect: Persist) -> None:
+        disk.save(effect.records)
+        self.peer.commits.is_disk_busy = True
+        self.expect_commit(effect)
+
+    def expect_commit(self, effect: Persist) -> None:
+        """Confirm `effect` once the records that the disk has received so far are durable."""
+        if effect.needs_confirmation and self._disk is not None:
+            self._awaiting_save.append(self._disk.save_count)
+
+    def has_unsaved(self) -> bool:
+        """Return whether the peer has records that it has not emitted."""
+        return self.peer.commits.has_unsaved
+
+    def on_commit_start(self) -> None:
+        """Add the peer's latest changes to the commit that is about to start."""
+        if self.has_unsaved():
+            self.apply(self.peer.commits.emit, clock())
+
+    def on_committed(self) -> None:
+        """Confirm the committed records to the peer, and let it emit further records."""
+        self.apply(self._confirm_commits, clock())
+        self.flushes.allow_immediate_flush()
+
+    def _confirm_commits(self, now: int) -> None:
+        disk = self._disk
+        assert disk is not None, "a commit without a disk"
+        while self._awaiting_save and disk.has_saved(self._awaiting_save[0]):
+            self._awaiting_save.popleft()
+            self.peer.confirm_persisted(now)
+        self.peer.commits.is_disk_busy = not disk.has_saved(disk.save_count)
+        if self.has_unsaved():
+            # Emit the records that were held back during the commit, or schedule them for later.
+            self.peer.commits.finish_step(now, is_running=self.peer.phase == "running")

@@ -1,17 +1,15 @@
 """Lengthens the driver's turns, so that a busy application cannot outrun its node.
 
-The driver and the application alternate. In a *turn*, the driver *drains* (reads) the socket and
-wakes the peer. A *step* is the application's work between two turns. Two rules add to a turn:
+The driver and the application alternate. While the application writes little, a turn is one call of
+`Peer.wake`, and this module does nothing. Otherwise it prevents two problems:
 
-* The peer's *pacer* grants background jobs, such as expiry, extra slices of work in proportion to
-  the recent updates. Only a few run at once, so that probes are answered in time. The others are
-  *postponed*, and run between further drains of the same turn.
-* Suppose that a task writes for 100 ms between checkpoints. Sending its data takes many round
-  trips, but only one fits in each step, and congestion control mistakes the late acks for a full
-  queue. After such a long step, the turn is *extended* in proportion, and the late acks yield no
-  round-trip times. Only CPU time tells a long step from a sleep.
-
-The peer's *backlog* is the received data that awaits its merge.
+* Background jobs, such as expiry, would fall behind the writes. The peer's pacer therefore grants
+  them more slices. Only a few may run in one `Peer.wake`, or probes would be answered too late. The
+  turn runs the `postponed_slices` afterwards, and drains the socket in between.
+* Suppose that a task writes for 100 ms in each step, that is, between two checkpoints. Sending its
+  data takes many round trips, but only one round trip fits in each step. The turn after such a long
+  step is therefore extended in proportion. Congestion control would also mistake the late acks for
+  a full queue, so they yield no round-trip times. Only CPU time tells a long step from a sleep.
 """
 
 from __future__ import annotations
@@ -53,7 +51,7 @@ class Turns:
     """Measures the application's steps, and runs the extra work of one driver's turns.
 
     Args:
-        drain_and_merge: Drains the socket, and merges a slice of the backlog.
+        drain_and_merge: Drains the socket, and merges a part of the peer's backlog.
         drain_and_wake: Drains the socket, and runs the peer's timers.
     """
 
@@ -71,34 +69,36 @@ class Turns:
         self._sock = sock
         self._drain_and_merge = drain_and_merge
         self._drain_and_wake = drain_and_wake
-        self.is_real_time = isinstance(sock, socket | TwoSockets)
-        """False in a simulation, where work takes no time, so that neither rule applies."""
-        if self.is_real_time:
+        self._is_real_time = isinstance(sock, socket | TwoSockets)
+        """False in a simulation, where work takes no time, so that neither problem arises."""
+        if self._is_real_time:
             peer.pacer.max_slices = MAX_SLICES_PER_DRAIN
-        self.drained_at = 0
+        self._drained_at = 0
         """When the driver last finished reading the socket."""
         self._cpu_ns_at_drain = 0
         self._step_began_at = self._cpu_ns_before_step = 0
         """The clock and the CPU time at the end of the last turn in which the peer was busy."""
+        self._extension_ns = 0
+        """By how much the current turn may be extended. It is 0 except after a long step."""
 
-    def extension_ns(self, now: int) -> int:
-        """Return by how much the turn that begins may be extended: 0 except after a long step."""
+    def on_turn_start(self, now: int) -> None:
+        """Measure the application's step, which ends at `now`."""
         pacer = self._peer.pacer
-        if not (self.is_real_time and pacer.has_many_writes):
-            return 0
+        self._extension_ns = 0
+        if not (pacer.busy_slices and self._is_real_time and pacer.has_many_writes):
+            return
         min_step_ns = MIN_LONG_CALL_NS if self._lock.shared else MIN_LONG_STEP_NS
-        if process_time_ns() - self._cpu_ns_before_step < min_step_ns:
-            return 0
-        step_ns = now - self._step_began_at
-        return min(TURN_PER_STEP * step_ns, TURN_PER_WRITE_NS * pacer.new_writes)
+        if process_time_ns() - self._cpu_ns_before_step >= min_step_ns:
+            step_ns = now - self._step_began_at
+            self._extension_ns = min(TURN_PER_STEP * step_ns, TURN_PER_WRITE_NS * pacer.new_writes)
 
-    def finish(self, extension_ns: int) -> None:
+    def finish_turn(self) -> None:
         """Run the turn's extra work, and record that the application's next step begins."""
         pacer = self._peer.pacer
         if pacer.postponed_slices:
-            self._run_postponed_slices(merges=extension_ns > 0)
-        if extension_ns:
-            self._extend_turn(extension_ns / NS)
+            self._run_postponed_slices(merges=self._extension_ns > 0)
+        if self._extension_ns:
+            self._extend_turn(self._extension_ns / NS)
         if pacer.busy_slices:
             self._step_began_at, self._cpu_ns_before_step = clock(), process_time_ns()
 
@@ -133,12 +133,21 @@ class Turns:
 
     def on_drain_start(self, now: int) -> None:
         """Keep the time that datagrams have waited for this process out of the round-trip times."""
+        pacer = self._peer.pacer
+        if not (self._is_real_time and (pacer.busy_slices or pacer.has_many_writes)):
+            return
         previous, self._cpu_ns_at_drain = self._cpu_ns_at_drain, process_time_ns()
         if self._cpu_ns_at_drain - previous >= MIN_LONG_STEP_NS:
             self._peer.components.transport.blocked_period = range(
-                self.drained_at - MAX_BLOCKED_RTT_NS, now
+                self._drained_at - MAX_BLOCKED_RTT_NS, now
             )
             self._peer.components.membership.rtt.is_reading_late = True
             if self._peer.commits.is_disk_busy:
                 # The disk's thread would wait for the GIL after each statement of its commit.
                 self._lock.starvation_guard.on_starved()
+
+    def on_drain_end(self, now: int, *, is_empty: bool) -> None:
+        """Trust the round-trip times again, once all datagrams that have waited are read."""
+        self._drained_at = now
+        if is_empty:
+            self._peer.components.membership.rtt.is_reading_late = False

@@ -1,12 +1,12 @@
 """Lets a server's thread write to a lone node and commit, without waking the node's thread.
 
-Normally, a write wakes the node's thread, which hands the commit to a third thread. These handoffs
-cost more than the write and the commit together. A node without other members has nothing to send,
-so its caller *borrows* the idle disk, and commits in its own thread.
+Normally, a write wakes the node's thread, which hands the commit to a third thread (`writes.py`).
+These handoffs cost more than the write and the commit together. A node without other members has
+nothing to send, so its caller borrows the idle disk, and commits in its own thread.
 
-The caller only takes the unsaved records from the peer, and runs no step of the protocol. The
-node's thread *catches up* periodically: it processes the writes, syncs the commits that are not
-durable yet, and confirms all commits to the peer. A joining member wakes that thread anyway.
+The caller only takes the unsaved records from the peer, and does not run the protocol. The node's
+thread catches up periodically: it processes the writes, syncs the commits that are not durable yet,
+and confirms all commits to the peer. A joining member wakes that thread anyway.
 
 An unsynced commit survives a kill, but not a power failure. It is never confirmed before its sync.
 Losing it cannot cause a dot to be reused, because each run writes as a new replica.
@@ -73,17 +73,16 @@ class CallerCommits:
         return lock.try_call(lambda: self._call(function), LOCK_TIMEOUT_SECONDS)
 
     def _call(self, function: Callable[[], T]) -> tuple[T, Need] | None:
-        peer, flushes = self._peer, self._driver.flushes
+        peer = self._peer
         if not self._has_been_ready and not self._needs_remote_disk:
             self._has_been_ready = peer.readiness.ready and not peer.lacks_initial_data
         if not self._has_been_ready or not self._is_alone():
             return None
         self._thread, self._need, version = get_ident(), Need.WRITE, peer.store.version
-        flushes.ignores_writes = True
         try:
-            result = function()
+            result = self._driver.flushes.call_without_flush(function)
         finally:
-            self._thread, flushes.ignores_writes = None, False
+            self._thread = None
             if has_written := peer.store.version != version:
                 self._fall_behind()
         return result, self._need if has_written and self._disk is not None else Need.NOTHING
