@@ -1,17 +1,13 @@
 """The binary encoding of fragments: canonical, compact, and safe to decode from untrusted input.
 
-A *fragment* is a delta or a full state of a CRDT: some keys, each with its live writes, and the
-causal context under which they were read. A write is `(timestamp, replica, counter, payload)`, and
-its *dot* is `(replica, counter)`. A *span* is a run of consecutive dots of one replica.
-
 A message is one version byte followed by a msgpack array:
 
     [kind, replicas, complete, known, live, keys, stamps, payloads, key_contexts, batches?]
 
     kind       the number of the CRDT type
-    complete   whether this is a full state, in which an absent key has no live writes
+    complete   whether this is a full state, in which a missing key has no live writes
     known      the causal context that applies to every key of the fragment
-    batches    the dots of the atomic groups of writes that the receiver must have in full
+    batches    the dots of the batches that the receiver must have in full
 
 `live` holds the dots of the live writes, sorted by replica and counter. The next three columns hold
 the keys, timestamps and payloads of those writes in the same order, which compresses well because
@@ -37,9 +33,9 @@ that the decoder allocates is bounded by the size of its input.
 
 The encoding is canonical: equal fragments encode to equal bytes.
 
-Cluster members can also encode `known` relative to a *baseline*, a set of dots that both sides
-have. Such a message starts with a different version byte and the baseline's ID, and `known`
-contains only the dots beyond the baseline.
+Cluster members can also encode `known` relative to a baseline. Such a message starts with a
+different version byte and the baseline's ID, and `known` contains only the dots beyond the
+baseline.
 """
 
 from __future__ import annotations
@@ -80,9 +76,9 @@ BASELINE_FORMAT = 3
 """The version byte of a fragment that is encoded relative to a baseline."""
 
 MAX_EXTRA_CONTEXT_SPANS = 2**20
-"""Maximum number of spans that one message may add to the receiver's *extra contexts*, which hold
-the dots seen for a single key. The receiver copies `known` for each key that has `beyond` dots, so
-without a limit a short message could consume a lot of memory.
+"""Maximum number of spans that one message may add to the receiver's extra contexts. The receiver
+copies `known` for each key that has `beyond` dots, so without a limit a short message could consume
+a lot of memory.
 """
 
 

@@ -1,10 +1,9 @@
 """Causal contexts, which record the updates that a replica has seen.
 
-Every update is identified by a **dot**, `(replica, counter)`. Each replica's counter starts at 1
-and never skips a number. A causal context is a set of dots, stored as a version vector with
-exceptions. For each replica it holds the counter up to which all dots have been seen, plus the
-sorted, disjoint ranges that arrived out of order. A replica without gaps costs one number, and each
-gap adds one range.
+Each replica's counter starts at 1 and never skips a number. A causal context is stored as a version
+vector with exceptions. For each replica it holds the counter up to which all dots have been seen,
+plus the sorted, disjoint ranges that arrived out of order. A replica without gaps costs one number,
+and each gap adds one range.
 
 Every restart of a node that writes creates a new replica, so contexts grow over the years. To keep
 them cheap, contexts can share a `Baseline`. They then store, copy, compare and send only the dots
@@ -413,10 +412,9 @@ def _insert(ranges: list[tuple[int, int]], low: int, high: int) -> bool:
 
 
 ALIAS_SEPARATOR = "@only-"
-"""Separates a replica's ID from the rest of an *alias*, which is a second ID for that replica.
+"""Separates a replica's ID from the rest of an alias of that replica.
 
-A selective restore merges only some values of a backup. If it adopted the backup's context, the
-writes to all other values would count as removed, so it adds the restored writes under aliases.
+A restore of only some names adds their writes under aliases (`maintenance/backup_join.py`).
 """
 
 

@@ -14,14 +14,8 @@ Because clocks can be skewed or wrong, a write expires in two phases:
 If the write were dropped in the first phase, a replica with a fast clock would forward the dot
 without the write, and receivers would treat the write as removed.
 
-Expiry times are rounded up to tenths of a second, so that writes with similar deadlines expire
-together.
-
-The *kernel* is the state of one replica. It maps each key to an `Entry`: the key's concurrent
-writes, greatest first. A key with its entry is a *leaf*. A write is `(timestamp, replica, counter,
-payload)`, and the payload of a write with a TTL is `(expiry time, encoded content)`. The *key
-index* is the kernel's sorted list of visible keys. A *store* is the kernel that holds all values of
-a cluster member, and the *driver* is the code that runs the member's timers.
+The payload of a write with a TTL is `(expiry time, encoded content)`. Expiry times are rounded up
+to tenths of a second, so that writes with similar expiry times expire together.
 """
 
 from __future__ import annotations
@@ -138,10 +132,10 @@ class ExpiryIndex:
     An expired write is hidden by the next read that uses the key index, or when a driver calls
     `hide`. Reads of a single leaf check the clock directly (see `latest_value`).
 
-    A key's *deadline* is the next time at which the index must hide writes of that key. Hiding
-    thousands of keys would stall a read, so a store leaves a large number of expired keys to the
-    driver. Until the driver has hidden them, these keys are *overdue*. They stay in the key index,
-    and reads skip them by comparing their deadlines with the clock (see `prepare_read`).
+    `deadlines` has the next time at which the index must hide writes of each key. Hiding thousands
+    of keys would stall a read, so a store leaves a large number of expired keys to the driver.
+    Until the driver has hidden them, these overdue keys stay in the key index, and reads skip them
+    by comparing their deadlines with the clock (see `prepare_read`).
 
     Deadlines and expiry times are in `EXPIRY_UNIT_NS`. So is `now` in `prepare_read`,
     `without_overdue` and `count_overdue`. In all other methods, `now` is in nanoseconds.

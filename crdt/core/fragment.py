@@ -1,15 +1,14 @@
 """Fragments: the partial or full states that replicas exchange.
 
 Fragments can be joined at any time, in any order, and any number of times. For each of its keys, a
-fragment carries everything the sender knew about the key: the live writes and the causal context,
-which is the set of dots seen for the key. A dot that is in the context but has no live write is
-*dead*: its write was overwritten or removed. A `Span` is a run of consecutive dots of one replica.
+fragment carries everything the sender knew about the key: the live writes, and the dots seen for
+the key.
 
 A receiver must not add the whole context of a partial state to its own context. Suppose that A
 writes `x` and then `y`, and that the fragment for `y` arrives first. Its context includes the dot
 of `x`. If the receiver added that dot, it would take the write to `x` for dead when it arrives. The
-receiver therefore adds only the *covered* dots, which belong to the keys in the fragment, and
-remembers the remaining dots for those keys alone, as the *extra context* of each key.
+receiver therefore adds only the dots that belong to the keys in the fragment (`covered`), and keeps
+the remaining dots as the extra context of each key.
 """
 
 from __future__ import annotations
@@ -46,9 +45,9 @@ Entry = tuple[Write, ...]
 TOMBSTONE_TYPES = (ExtType, tuple)
 """The payload types of the writes that may be invisible to readers. No plain value has these types.
 
-The payload of a delete is an `ExtType`. A *counter part*, which holds the totals of one writer of a
-counter, is a tuple. So is the payload of a write with a TTL. Once that write is hidden, its payload
-has the subclass `Expired`, which a test of the exact type does not match.
+The payload of a delete is an `ExtType`. A counter's part is a tuple. So is the payload of a write
+with a TTL. Once that write is hidden, its payload has the subclass `Expired`, which a test of the
+exact type does not match.
 """
 
 EMPTY_CONTEXT = CausalContext()
@@ -68,7 +67,7 @@ NO_KEY_CONTEXT = KeyContext()
 
 
 class Fragment(NamedTuple):
-    """A set of *leaves*, which are keys with their live writes, and their causal context."""
+    """A set of leaves and their causal context."""
 
     entries: Mapping[bytes, Entry]
     """The live writes by key. A key without live writes appears only in `key_contexts`."""
@@ -76,11 +75,11 @@ class Fragment(NamedTuple):
     """The dots seen for each key of the fragment or, if `complete`, for any key. Never mutated."""
     key_contexts: Mapping[bytes, KeyContext] = {}  # Never mutated, so the default can be shared.
     complete: bool = False
-    """Whether this is a full state, in which a key absent from `entries` has no live writes."""
+    """Whether this is a full state, in which a key missing from `entries` has no live writes."""
     batches: Sequence[Span] = ()
-    """The batches (atomic groups of updates) that the receiver must have in full once it has joined
-    this fragment. A batch has at least two dots, so a span of a single dot has a special meaning:
-    the receiver must have all dots of that replica up to that dot.
+    """The batches that the receiver must have in full once it has joined this fragment. A batch has
+    at least two dots, so a span of a single dot has a special meaning: the receiver must have all
+    dots of that replica up to that dot.
     """
     is_exhaustive: bool = False
     """Whether the fragment's covered dots include every dot of its keys that is in `known` and that
@@ -129,8 +128,7 @@ LocalUpdate = tuple[Entry, int, BaseContext, Entry]
 counter, the previous causal context, and the writes that the update replaced.
 
 The replaced writes may be omitted if the context contains their dots. On a node, the context can
-lack those dots, because it excludes the *baseline*: a set of old dots that the members share, so
-that contexts need not repeat them.
+lack those dots, because it excludes the baseline.
 """
 
 

@@ -1,9 +1,7 @@
 """The dot kernel: the state of one replica, and the join that all CRDT types share.
 
 If a write exists on one replica but not on another, the second replica either has not seen the
-write yet or has already removed it. The causal context distinguishes the two cases. The state is a
-map from keys to live writes, plus one causal context, and every write has a dot. A key with its
-writes is a *leaf*: one set element, one map entry, or one replica's part of a counter. Two replicas
+write yet or has already removed it. The causal context distinguishes the two cases. Two replicas
 join leaf by leaf:
 
 * A write that both sides have survives.
@@ -17,7 +15,7 @@ reader sees.
 **A dot enters the context only together with its full effect**, meaning its leaf and the removal of
 the writes it replaced. For each of its keys, a message therefore carries everything the sender has
 seen of the key. The receiver adds only the dots that belong to the key to its own context. It
-stores the remaining dots as an *extra context* of that leaf, until its context catches up. Without
+stores the remaining dots as an extra context of that leaf, until its context catches up. Without
 this rule, reordered messages would lose or resurrect data (see `docs/explanation/replication.md`).
 
 **Changes are atomic.** A change touches several tables: the live writes, the causal context and, in
@@ -27,19 +25,16 @@ computes a `Change` without modifying anything, records the change as pending, a
 it. Every step is idempotent. After an exception all steps are repeated, and if the retry is
 interrupted too, the next change completes the pending change first.
 
-**Terminology.** The literature calls this a causal δ-CRDT: a *dot store* with a *causal context*.
+**Fields.** The literature calls this a causal δ-CRDT: a dot store with a causal context.
 
 * `entries` is the dot store, and `context` is the causal context that all keys share.
-* `extra_contexts` has the contexts of the keys that are ahead of `context`. A fragment carries
-  such a context as `KeyContext.beyond`.
-* A leaf *covers* the dots that enter the receiver's context together with the leaf: the dots of its
-  live writes, and the dead dots in `KeyContext.covered`. A dot is *dead* if it has no live write.
-* A *fragment* is a delta or a full state: some leaves, and the sender's context (`known`).
-* A *base context* is a snapshot of the context that consecutive local updates share, so that a
-  write need not copy the context for its delta.
-* A *baseline* is a version vector that the contexts in a cluster share, and that a delta omits.
-* A *store* is the subclass that holds all named values of a cluster member. It fills in the empty
-  methods, and its node installs the callbacks that `__init__` sets to defaults.
+* `extra_contexts` has the contexts of the keys that are ahead of `context`. A fragment carries such
+  a context as `KeyContext.beyond`, and the sender's `context` as `known`.
+* The dots that enter the receiver's context together with a leaf are the dots of its live writes,
+  and the dead dots in `KeyContext.covered`.
+
+The subclass `Store` fills in the empty methods, and its node installs the callbacks that `__init__`
+sets to defaults.
 
 References: Almeida, Shoker, Baquero (2018), causal δ-CRDTs; Bieniusa et al. (2012), optimized
 OR-sets.
@@ -163,9 +158,7 @@ class Kernel:
         self.confirm_absence: Callable[[str | bytes], None] = lambda _: None
         """Called with a missing key before a default is written. A starting node raises."""
         self.lanes: LaneWriter | None = None
-        """In a cluster, the *lane* of this replica: its exclusive right to write one part of every
-        `PNCounter`. A lane passes from process to process, so that restarts add no parts.
-        """
+        """In a cluster, the lane of this replica (see `lanes.py`)."""
         self.timed_names: dict[bytes, str] = {}
         """In a cluster, the names of the values that have a deadline, at which the whole value
         expires, or that have just expired. The keys are the values' key prefixes.

@@ -1,19 +1,15 @@
 """A lazily maintained sorted index of the visible keys.
 
-A key is *visible* if readers find it. A key that has only a tombstone is not visible, and neither
-is a key whose TTL has expired once its writes are marked as expired, which is called *hiding* the
-key.
-
 Keeping a key sorted costs several times as much as a write, and only range queries and counts need
 the order. A write therefore just marks its key as changed. The next range query or count inserts
 the changed keys, and the very first such read sorts all keys. With many keys this takes seconds, so
 `advance` can do the work incrementally ahead of the read.
 
-An expired key normally leaves the index before the next read. If many keys expire at once, they are
-*overdue*: they stay in the index until the node has hidden them, and reads filter them out.
+An expired key normally leaves the index before the next read. If many keys expire at once, they
+stay in the index until the node has hidden them, and reads filter them out.
 
-The key of a nested value is a *path* of names, each followed by a type. A tree of these names lets
-an `ORMap` count its entries without visiting their keys.
+The key of a nested value starts with the names that lead to it (`paths.py`). A tree of these names
+lets an `ORMap` count its entries without visiting their keys.
 """
 
 from __future__ import annotations

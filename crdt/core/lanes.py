@@ -1,20 +1,17 @@
 """Names the counter parts that a cluster member writes.
 
-A counter is the sum of its *parts*, each of which holds the running totals of one writer.
-
-A *lane* is the exclusive right to write one part of every `PNCounter`. Every restart of a node
-creates a new replica, so parts named after replicas would accumulate without bound. A lane instead
-passes from one process to the next, and the new owner continues its totals.
-`coterie.gossip.counters.lanes` decides which process owns a lane.
+Every restart of a node creates a new replica, so parts named after replicas would accumulate
+without bound. A lane instead passes from one process to the next, and the new owner continues its
+totals. `coterie.gossip.counters.lanes` decides which process owns a lane.
 
 A fully reset part is never continued, because its owner may have garbage-collected it. The next
 increment starts a part under a fresh key: `LANE/REPLICA.NUMBER`, or `LANE/NUMBER` if the replica
 created the lane.
 
 A reset part remains as a tombstone, which normally only the lane's owner removes. Other members
-remove it if the application *erases* the counter, or if the lane has no owner. They then keep the
-part's totals in case the owner returns: in `erased` in the first case, and in an internal map
-called the *archive* in the second.
+remove it if the application erases the counter, or if the lane has no owner. They then keep the
+part's totals in case the owner returns: in `erased` in the first case, and in the archive in the
+second.
 
 A lane also carries an ID for writes to sharded maps, so that restarts do not add writers to the
 causal contexts of the shards.

@@ -1,9 +1,8 @@
 """Tracks the progress of a range sync: a full anti-entropy pass over all keys, range by range.
 
-The log is truncated at the updates that all replicas have seen. A replica that turns out to be
-missing such an update cannot receive it individually. Instead it goes through the whole key space
-and merges each range as the peer has it. At the end, the replica has seen everything the peer had
-seen when the sync started.
+A replica that is missing an update that has left the log cannot receive it individually. Instead it
+goes through the whole key space and merges each range as the peer has it. At the end, the replica
+has seen everything the peer had seen when the sync started.
 
 A write that the peer has seen but no longer has was removed on the peer. The local replica keeps
 such a write until the sync finishes, because only then does its own context reflect the removal. If

@@ -1,10 +1,4 @@
-"""The interface through which the kernel, codec and paths use CRDT types without importing them.
-
-The *kernel* holds the state of every type in the same form: a map from keys to live writes. A key
-with its writes is a *leaf*, such as one set element. An `Entry` has the writes of a leaf, latest
-first, and a *payload* is the content of a write. In a container of named values, a key is a *path*,
-each step of which has a name and a type.
-"""
+"""The interface through which the kernel, codec and paths use CRDT types without importing them."""
 
 from __future__ import annotations
 

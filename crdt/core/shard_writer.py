@@ -1,11 +1,9 @@
 """The ID under which a process writes to shards.
 
-A *shard* is a group of entries of sharded maps, and has its own causal context. Each write to a
-shard has a unique *dot*: the writer's ID and a counter. An ID stays forever in the context of each
-shard that it has written to, so a new ID for each process would make the contexts grow with every
-restart. A process therefore passes its ID on to a successor, which continues the counters. The ID
-travels with the process's *lane*: the right to continue its totals in replicated counters
-(`lanes.py`).
+Each shard has its own causal context, and the dot of a write consists of this ID and a counter. An
+ID stays forever in the context of each shard that it has written to, so a new ID for each process
+would make the contexts grow with every restart. A process therefore passes its ID on to a
+successor, which continues the counters. The ID travels with the process's lane (`lanes.py`).
 
 No dot is used twice, because:
 

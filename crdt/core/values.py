@@ -1,7 +1,7 @@
 """Validates, copies and encodes the plain values that CRDTs store.
 
 A value is anything msgpack can represent: None, bool, int from -2**63 to 2**64-1, float, str,
-bytes, list, and dict with str or bytes keys. A replica stores a *normalized* copy, in which tuples
+bytes, list, and dict with str or bytes keys. A replica stores a normalized copy, in which tuples
 are lists, dict keys are sorted, and subclasses of scalars, such as a `StrEnum`, are plain scalars.
 Equal values therefore have equal encodings, and a caller that later mutates a list does not affect
 the replica.

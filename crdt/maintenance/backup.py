@@ -11,10 +11,7 @@ the state of a peer in a range sync (see `range_sync.py`).
 Merging a backup does not bring back data that was deleted later, because the store has already seen
 those writes. `rewrite.py` restores such data by writing it again.
 
-A *leaf* is a key with its live writes, such as one set element or map entry. An *invisible* key has
-state that readers do not see, such as a tombstone or an expired write. The key index omits these
-keys, so they are copied separately. A key's *extra context* has the dots that the store has seen
-for that key, but that are not in the store's causal context yet.
+The key index omits invisible keys, so they are copied separately.
 """
 
 from __future__ import annotations

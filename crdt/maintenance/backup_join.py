@@ -3,16 +3,12 @@
 A restore computes the state that a replica would have if it had both the live data and the chosen
 part of the backup, and merges that state like the state of a peer.
 
-A *selective* restore merges only some names. It cannot adopt the backup's causal context, because
-the writes to all other names would then count as removed. Adopting single dots would leave
-permanent gaps in the context. It therefore gives each writer an *alias* per name, and adopts all of
-the writer's dots under that alias. The alias is the writer's replica ID followed by a hash of the
-name. Every later restore treats a dot and its alias as the same write, so deleted entries stay
-deleted, in any sequence of full and selective restores.
-
-A *leaf* is a key with its concurrent writes, and a *name* identifies the replicated value to which
-the key belongs. A *shard* holds a part of the sharded maps, and has its own causal context. The
-*extra context* of a key has the dots seen for that key alone, beyond the context of its store.
+A restore of only some names cannot adopt the backup's causal context, because the writes to all
+other names would then count as removed. Adopting single dots would leave permanent gaps in the
+context. It therefore gives each writer an alias per name, and adopts all of the writer's dots under
+that alias. The alias is the writer's replica ID followed by a hash of the name. Every later restore
+treats a dot and its alias as the same write, so deleted entries stay deleted, in any sequence of
+full and selective restores.
 """
 
 from __future__ import annotations

@@ -1,18 +1,16 @@
 """Finds and removes every trace of erased data in a store.
 
-A store keeps each value as *leaves*: one for each set element, map entry or writer of a counter.
 An erasure first removes the visible leaves (`keys_to_erase`), and then the invisible leaves that
 still hold data, such as expired entries and tombstones.
 
-Counters need more care. A counter's leaf, called a *part*, has running totals, and its tombstone
-says how much of them was reset. Suppose that a part with the total 5 is erased together with its
-tombstone, while its absent writer has already counted to 6. When the writer returns, the counter
-would read 6 instead of 1. The tombstone cannot stay, because its key contains the counter's name.
-The internal map `ERASED_PARTS` therefore keeps the totals under the part's anonymous ID, from which
-`restore_tombstone` can reset the part again.
+Counters need more care. The tombstone of a part says how much of the part's totals was reset.
+Suppose that a part with the total 5 is erased together with its tombstone, while its absent writer
+has already counted to 6. When the writer returns, the counter would read 6 instead of 1. The
+tombstone cannot stay, because its key contains the counter's name. The internal map `ERASED_PARTS`
+therefore keeps the totals under the part's anonymous ID, from which `restore_tombstone` can reset
+the part again.
 
-A *lane* is a process's exclusive right to write parts. Normally only the owner of a lane removes
-the lane's tombstones.
+Normally only the owner of a lane removes the lane's tombstones.
 """
 
 from __future__ import annotations

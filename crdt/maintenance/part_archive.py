@@ -1,16 +1,15 @@
-"""The format of the *archive*, which remembers by how much removed counter parts were reset.
+"""The format of the archive, which remembers by how much removed counter parts were reset.
 
-A counter is the sum of its *parts*, each of which holds the running totals of one writer. A reset
-leaves a tombstone with the part's totals, so that only later increments count. Suppose that a part
-is reset at 5, while its absent writer has already counted to 6. If the tombstone were simply
-removed, the counter would read 6 instead of 1 after the writer's return. The member that removes
-the tombstone therefore archives its totals, from which the tombstone can be written again.
+A reset leaves a tombstone with the totals of each part, so that only later increments count.
+Suppose that a part is reset at 5, while its absent writer has already counted to 6. If the
+tombstone were simply removed, the counter would read 6 instead of 1 after the writer's return. The
+member that removes the tombstone therefore archives its totals, from which the tombstone can be
+written again.
 
-A *lane* is a writer identity that passes from one process to the next. A part is named
-`LANE/REPLICA.NUMBER` after its lane and the process that created the part, or `LANE/NUMBER` if that
-process also created the lane. `NUMBER` is a hexadecimal serial number.
+A part is named `LANE/REPLICA.NUMBER` after its lane and the process that created the part, or
+`LANE/NUMBER` if that process also created the lane. `NUMBER` is a hexadecimal serial number.
 
-The parts that one process has created in one lane are grouped into *blocks* of consecutive numbers.
+The parts that one process has created in one lane are grouped into blocks of consecutive numbers.
 Each block is one entry of an internal replicated map, with an array of increments and an array of
 decrements. The archive has no names of counters.
 """

@@ -4,13 +4,12 @@ Merging a backup cannot undo a later update, because the store has already seen 
 A restore therefore makes new writes: with `undelete` for the entries that have been deleted since
 the backup, and with `overwrite` for the entries that have changed.
 
-An *entry* is what a user would count. It is a single *leaf* of the store, such as a set element, or
-all leaves of a counter. A counter has one leaf for each writer, called a *part*. The keys of the
-parts share a prefix, the counter's *section*.
+The restore handles whole entries, as a user would count them: a single leaf, such as a set element,
+or all parts of a counter.
 
-Not every counter can return to its saved value. A grow-only counter cannot decrease. The value of a
-bounded counter is divided among the members as *rights*, and a member may decrement only by its own
-rights. `overwrite` never increments a bounded counter, because that would create new rights.
+Not every counter can return to its saved value. A grow-only counter cannot decrease. A member may
+decrement a bounded counter only by its own rights. `overwrite` never increments a bounded counter,
+because that would create new rights.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ Leaves = Mapping[bytes, Entry]
 """The leaves of one entry."""
 
 Content = tuple[Any, ...] | None
-"""What a reader sees of an entry: its payloads or the value of a counter, or None if it is absent.
+"""What a reader sees of an entry: its payloads or the value of a counter, or None if it is missing.
 Only a multi-value register has more than one payload.
 """
 
@@ -63,7 +62,7 @@ def entry_key(key: bytes) -> bytes:
 
 
 def visible_parts(kind: Kind, leaves: Leaves) -> dict[bytes, Entry]:
-    """Return the parts of a counter that are neither removed nor completely reset."""
+    """Return the parts of a counter that are neither removed nor fully reset."""
     parts = {
         key: tuple(write for write in entry if write[PAYLOAD] is not REMOVED)
         for key, entry in leaves.items()

@@ -1,10 +1,8 @@
 """Erases data from the saved records of a store that no process is using.
 
-An *erasure* (`Node.erase`) removes data from every disk, including the data directories of stopped
-processes. A store saves its state as key-value *records*. They hold its *leaves*, each of which is
-a key with its writes, and its *log*, which maps each recent update to its key. The log therefore
-contains erased keys too. `store.removals` has the removals of each key, and `store.extra_contexts`
-has the updates that count as seen for one key alone.
+`Node.erase` removes data from every disk, including the data directories of stopped processes.
+Besides the leaves, the log contains erased keys, and so do `store.removals` and
+`store.extra_contexts`.
 
 The erased writes stay in the causal context, so the saved store treats them as removed. It receives
 the actual removals when a process uses it again.
@@ -51,8 +49,7 @@ def erase_saved_leaves(
 
     if any(is_selected(key) for log in store.log.values() for key in log.values()):
         # Without a log, the store is in the same state as after a range sync. A member that lacks
-        # some of its updates fetches them with a range sync too, which compares all keys by their
-        # hashes and needs no log.
+        # some of its updates fetches them with a range sync too, which needs no log.
         log_prefixes = prefix + LOG_RECORD, prefix + BATCH_RECORD
         changes |= {key: None for key in (*record_keys, *changes) if key.startswith(log_prefixes)}
         truncated = Fragment({}, store.context, batches=store.batches.latest())

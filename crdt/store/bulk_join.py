@@ -1,12 +1,9 @@
 """The fast path of a store's merge, for messages with many ordinary writes.
 
 The general merge compares the writes and the contexts of each key, and adds one dot at a time to
-the causal context. Most leaves of a large message are *simple*: the leaf is a single write that the
-store has not seen, and the key has at most one local write, which the sender has seen. A simple
+the causal context. Most leaves of a large message are simple cases: the leaf is a single write that
+the store has not seen, and the key has at most one local write, which the sender has seen. Such a
 leaf just replaces the local leaf, and a run of consecutive dots enters the context in one step.
-
-A *leaf* is a key with its live writes. A *draft* is a copy of the store that collects changes in
-its *plan* instead of applying them.
 """
 
 from __future__ import annotations

@@ -1,13 +1,9 @@
 """Log compaction: catching up without paying for the updates that were overwritten.
 
-The *log* maps each recent dot to its key. A dot is normally *truncated* from it once it is
-*stable*, which means that all replicas have it. A *batch* is an atomic group of writes, and a
-*range sync* compares the whole store, one key range at a time.
-
-An ordinary message names the key of every dot that it covers. A *compacted delta* instead has all
-keys that a peer is missing, as of one instant, and names only each replica's last dot for each key.
-The peer merges the delta atomically, and adopts the sender's whole causal context. Each dot thus
-still enters the context together with its full effect, and no batch is split.
+An ordinary message names the key of every dot that it covers. A compacted delta omits the
+overwritten dots, and has the keys as of one instant. The peer merges the delta atomically, and
+adopts the sender's whole causal context. Each dot thus still enters the context together with its
+full effect, and no batch is split.
 
 The peer cannot log the adopted dots, so they count as truncated. Until they are stable, it keeps
 the last dots in memory, and builds compacted deltas for other replicas from them. The last dots

@@ -1,15 +1,11 @@
 """Tracks the dots that have left a store's log before all members had them.
 
-The *log* maps the dot of each recent update to the key that it changed, so that a member can fetch
-exactly the keys that it is missing. Normally a dot is *truncated* (removed from the log) once it is
-*stable*, which means that all members have it. The *garbage* of its key, such as a tombstone, is
-collected at the same time.
-
-A member that is slower than a writer would make the log grow without limit. Treating the oldest
-dots as stable would bound the log, but would also collect their tombstones, and the slow member's
-concurrent puts could then resurrect deleted keys. An *evicted* dot therefore only loses its log
-entry, and garbage collection still waits until the dot is stable. A member that lacks an evicted
-dot needs a *range sync*, which compares all keys by their hashes.
+Normally a dot leaves the log once it is stable, and the tombstone of its key is collected at the
+same time. A member that is slower than a writer would make the log grow without limit. Treating the
+oldest dots as stable would bound the log, but would also collect their tombstones, and the slow
+member's concurrent puts could then resurrect deleted keys. An evicted dot therefore only loses its
+log entry, and garbage collection still waits until the dot is stable. A member that lacks an
+evicted dot needs a range sync.
 """
 
 from __future__ import annotations

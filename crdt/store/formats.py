@@ -1,15 +1,7 @@
 """The formats of a store's keys, messages and disk records.
 
-A key starts with the *section* of its value: the value's name and type. A store is saved as
-key-value records. There is one record for each leaf and each log entry, and a few for contexts.
-
-A *leaf* is a key with its live writes, and a *fragment* is a set of leaves with a causal context. A
-*span* is a range of one replica's dots, and a dot is *dead* if it has no live write. A *baseline*
-is a shared version vector that contexts omit. An *extra context* has dots seen for one key alone.
-
-The *log* maps the dot of each recent update to its key, and a dot is *truncated* once it has left
-the log. A *batch* is a span whose updates readers see atomically. A *range record* saves an extra
-context that many leaves share, as they do after this store has adopted a key range from a member.
+A store is saved as key-value records. There is one record for each leaf and each log entry, and a
+few for contexts.
 """
 
 from __future__ import annotations
@@ -127,10 +119,7 @@ def parse_key(key: bytes) -> tuple[str, type[Replicated], bytes]:
 
 
 def counter_part(key: bytes) -> bytes:
-    """Return the name of the part at `key`, or b"" if `key` does not belong to a `PNCounter`.
-
-    A *part* is the leaf that holds one writer's totals.
-    """
+    """Return the name of the part at `key`, or b"" if `key` does not belong to a `PNCounter`."""
     *_, innermost = walk(key, TYPES)
     return key[innermost.end :] if innermost.kind is PNCounter else b""
 

@@ -2,27 +2,21 @@
 
 Suppose that A deletes a map entry while B still has an earlier, concurrent put of that entry on the
 way to A. If A dropped its tombstone at once, the put would bring the entry back. A therefore keeps
-the tombstone until the delete is *stable*: every replica has the delete, and A has all updates that
-are concurrent with it. The same applies to the other garbage of a key, which is the record of a
-removal and the key's *extra context*: the dots that count as seen for this key alone, because the
-key arrived ahead of other updates.
+the tombstone until the delete is stable, and A has all updates that are concurrent with it. The
+same applies to the other garbage of a key, which is the record of a removal and the key's extra
+context.
 
-The *log* maps each dot to its key, so that a peer can pull the updates that it lacks. Truncating a
-stable dot thus also finds the key that may have garbage. The keys that the log cannot find are
-tracked separately:
+The log maps each dot to its key, so truncating a stable dot also finds the key that may have
+garbage. The keys that the log cannot find are tracked separately:
 
-* *Evicted* dots left the log before they were stable, because a slow replica made the log too long.
-* *Compacted* keys arrived in a catch-up that named only each replica's last dot for each key.
-* *Unlogged* keys came from the disk, or from a *range sync*, which compares all keys by hashes.
+* The keys of evicted dots.
+* The keys that arrived in a compacted delta.
+* The keys that came from the disk or from a range sync, and so were never logged.
 
-A *batch* is an atomic group of writes. A *lane* is the exclusive right to write one part of every
-counter, and passes from one process to the next.
-
-A push of a local write can carry a *short context*. Instead of all dots that the sender has seen,
-it names the sender's own dots, and the key's current and lost writes of other replicas.
-`short_contexts` remembers the lost writes. Its table `replaced` has those that local writes have
-replaced, and an entry is garbage once the local writes have left the log. The collector also
-reports the writes that it drops, so that a later push names them.
+A short context names the writes of other replicas that a key has lost, which `short_contexts`
+remembers. Its table `replaced` has those that local writes have replaced, and an entry is garbage
+once the local writes have left the log. The collector also reports the writes that it drops, so
+that a later push names them.
 
 The node finds out which dots are stable. All work is done in slices, so the node stays responsive.
 """
@@ -105,7 +99,6 @@ class GarbageCollector:
                 budget -= count
                 if not budget:
                     return True
-        # A *baseline* is a shared version vector, and a context stores only the dots beyond it.
         # Switching to the store's baseline keeps `truncated` small, and does not change its dots.
         if log.truncated.baseline is not context.baseline and stable.baseline is context.baseline:
             log.truncated.use_baseline(context.baseline)

@@ -2,11 +2,9 @@
 
 All mutations go through the node's lock. If several threads may call the node, `Guarded` returns
 generated subclasses of the CRDT types whose reads take the lock too. A mutation then cannot
-interleave with a read that examines several *leaves*. A leaf is one key of the store, such as a map
-entry or a set element.
+interleave with a read that examines several leaves.
 
-A value is a *view*: it holds no data, and reads the keys with its `_prefix` from its `_kernel`,
-which is the store.
+A value holds no data, and reads the keys with its `_prefix` from its `_kernel`, which is the store.
 
 The lock (`node/concurrency/node_lock.py`) has two levels. `caller_lock` excludes other threads.
 `critical_section` marks an operation in progress: if a signal handler mutates a value meanwhile,

@@ -1,17 +1,12 @@
 """Hides the writes of expired names from readers, and reveals or removes them later.
 
-A *name* identifies a replicated value, whose keys share a prefix. When the deadline of a name
-(`Node.expire`) passes, the node chooses *bounds* that cover the writes from before the deadline. It
-cannot remove these writes yet, because another member may have extended the deadline.
+When the deadline of a name (`Node.expire`) passes, the node chooses bounds that cover the earlier
+writes. It cannot remove these writes yet, because another member may have extended the deadline.
 
 Readers see only `Store.entries`. A second table, `Store.removals`, has the recent removals, which
-are merged, sent and saved with their key. A write is *hidden* by moving it to that table. Reads
+are merged, sent and saved with their key. A write is hidden by moving it to that table. Reads
 therefore need no filter, a counter starts from zero, and the name is free for another type. Hiding
 is local, and creates no update.
-
-The *kernel* is the store's CRDT state, and a *leaf* is a key with its live writes. A counter has a
-leaf, called a *part*, for the running totals of each writer. The tombstone of a part records the
-totals that were reset.
 """
 
 from __future__ import annotations

@@ -1,16 +1,14 @@
 """Leaf hashes, with which two stores compare their data.
 
-A *leaf* is a key with its live writes. The hash of several leaves is the XOR of their hashes, which
-are computed lazily. The hashes serve two comparisons:
+The hash of several leaves is the XOR of their hashes, which are computed lazily. The hashes serve
+two comparisons:
 
-* The *digest* shows whether two stores have the same data. It omits tombstones and writes with a
-  TTL, because each replica drops them at a different time.
-* A *range sync* compares the hashes of key ranges, which cover all leaves (`range_merger.py`).
+* The digest shows whether two stores have the same data. It omits tombstones and writes with a TTL,
+  because each replica drops them at a different time.
+* A range sync compares the hashes of key ranges, which cover all leaves (`range_merger.py`).
 
-A leaf is *invisible* if the store has state for its key but readers find no value. The state may be
-a tombstone, a removal or hidden write (see `LeafHashes.removals`), or an *extra context*: dots seen
-for that key alone, beyond the store's causal context. The store's sorted key index omits invisible
-leaves, so this module tracks them for the range sync.
+The store's sorted key index omits invisible leaves, such as tombstones and the contents of
+`LeafHashes.removals`, so this module tracks them for the range sync.
 """
 
 from __future__ import annotations
@@ -57,7 +55,7 @@ class LeafHashes:
         self._kernel = kernel
         self.removals = removals
         """The store's table of the writes that are replicated but that no reader may find: removals
-        that some member may still lack, and the *hidden* writes of values that have expired.
+        that some member may still lack, and the hidden writes of values that have expired.
         """
         self._on_export = on_export
         self.changed: dict[bytes, None] = {}

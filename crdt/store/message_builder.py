@@ -3,10 +3,8 @@
 Each message lists the batches that it depends on, so that the receiver can reject a message that
 would expose part of a batch (see `batch.py`).
 
-A *batch* is an atomic group of writes, identified by its span of dots. A *leaf* is a key with its
-live writes, and a *range sync* copies the store one key range at a time. The log maps recent dots
-to their keys. A batch that is not in the log may have changed any key, so while a receiver may lack
-it, it is a *global dependency* of all messages.
+A batch that is not in the log may have changed any key, so while a receiver may lack it, all
+messages depend on it.
 """
 
 from __future__ import annotations
@@ -45,8 +43,7 @@ class MessageBuilder:
     """Reads the parts of one store, which must not have an open batch.
 
     Args:
-        kernel: Holds the live writes and the causal context. Its *extra contexts* have the dots
-            that were seen for a single key, and are not in the causal context yet.
+        kernel: Holds the live writes, the causal context and the extra contexts.
         removals: The writes that are sent with their key, but that readers must not see.
         leaf: Returns the writes and the context to send for a key and its dots.
     """

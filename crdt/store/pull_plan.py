@@ -1,11 +1,6 @@
 """Plans the response to a pull, so that each key is sent once however often it was overwritten.
 
-In a *pull*, a peer sends its causal context to request the updates that it is missing. A *batch* is
-an atomic group of writes, identified by its span of dots. Its keys must be sent together.
-
-The *log* maps the dot of each recent update to the key that it changed. Old dots are *truncated*
-(removed from the log), which can also happen while a plan is in use. A `Span` is a run of
-consecutive dots, `(replica, low, high)`, and `a.beyond(b)` yields the spans of `a` that `b` lacks.
+The keys of a batch must be sent together, and the log can be truncated while a plan is in use.
 """
 
 from __future__ import annotations

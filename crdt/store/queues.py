@@ -2,10 +2,6 @@
 
 The store does no I/O and has no timers. It only adds keys to these queues, and each queue has one
 consumer, which empties it later. A dict whose values are None is an ordered set.
-
-A *span* is a range of one replica's dots. The *internal* keys belong to the values in which the
-node keeps its own replicated data. The store's *log* lists the keys of recent updates, but not the
-keys that arrived in a *range sync*, which compares all keys with another member.
 """
 
 from __future__ import annotations
@@ -45,9 +41,9 @@ class WorkQueues:
         self.changed_internal_keys: dict[bytes, None] = {}
         """For the protocol's components: the changed keys of the node's own values."""
         self.changed_rights: dict[bytes, None] | None = None
-        """For a member that has inherited the *rights* of a stopped process, which are the amounts
-        by which that process could decrement bounded counters: the prefixes of the bounded counters
-        that merges have changed. None while this queue is disabled (`gossip/counters/rights.py`).
+        """For a member that has inherited the rights of a stopped process: the prefixes of the
+        bounded counters that merges have changed. None while this queue is disabled
+        (`gossip/counters/rights.py`).
         """
         self.unchecked_keys: dict[bytes, None] | None = None
         """For the check that no counter has come back after `erase` removed its tombstones: all

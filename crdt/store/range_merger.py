@@ -4,8 +4,8 @@ A replica that cannot catch up from a peer's log goes through the whole key spac
 range whose hash differs from the peer's. The replica may adopt the peer's causal context only after
 the last range. Until then, two rules apply:
 
-* A key that receives a new write gets the peer's context as its *extra context*: the dots that
-  count as seen for this key alone. The extra context is sent with the key, and is saved too.
+* A key that receives a new write gets the peer's context as its extra context. The extra context is
+  sent with the key, and is saved too.
 * In any other key, the removal of the writes that the peer no longer has is deferred to the end.
   Suppose that A dropped such a write at once, and that the peer then failed. A and a third replica
   could have equal contexts but different states, and comparing contexts would never reveal that.
@@ -15,17 +15,17 @@ peer's context for one range. `progress.known`, also called `synced`, is the int
 contexts over all completed ranges. Only this intersection holds for every key, so it is the context
 that the replica adopts at the end.
 
-A *leaf* is a key with its writes. A store keeps each recent removal in the leaf, as a write with
-the payload `REMOVED`. The writes of an expired value are *hidden* from readers, but still merge.
+A store keeps each recent removal in the leaf, as a write with the payload `REMOVED`. Hidden writes
+merge too.
 
-There are two special cases. A *newcomer* has almost no keys, so it skips hashing and adopts whole
-ranges. A *repair* runs between replicas that have equal contexts but different leaves, which only
-corruption or a bug can cause.
+There are two special cases. A new replica that has almost no keys skips hashing and adopts whole
+ranges. A sync with `repairs` runs between replicas that have equal contexts but different leaves,
+which only corruption or a bug can cause.
 
-The *kernel* is the store's CRDT state. Each merge is computed on a *draft* of the kernel, whose
-`_plan` is then applied atomically. `draft._record_dots(key, spans)` marks a key as changed, so that
-it is hashed, saved and announced, and adds the dots in `spans` to the log. `spans` is usually empty
-here, because the dots of the adopted context are not logged.
+Each merge is computed on a shallow copy of the kernel, `draft`, whose `_plan` is then applied
+atomically. `draft._record_dots(key, spans)` marks a key as changed, so that it is hashed, saved and
+announced, and adds the dots in `spans` to the log. `spans` is usually empty here, because the dots
+of the adopted context are not logged.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ from coterie.crdt.types.replicated import stamps
 from .leaf_hashes import LeafHashes, hash_of
 
 MAX_NEWCOMER_KEYS = 1024
-"""A replica with at most this many keys is treated as a newcomer in a range sync."""
+"""A replica with at most this many keys adopts whole ranges, without hashing them."""
 
 
 class RangeMerger:
@@ -71,7 +71,7 @@ class RangeMerger:
         without such writes is listed because it has dots that the adopted context may lack.
         """
         self.newcomer_keys: SortedSet[bytes] | None = None
-        """On a newcomer, the few keys that it had state for before the sync delivered them. With
+        """On a new replica, the few keys that it had state for before the sync delivered them. With
         this set, the sync does not need to hash or sort the store.
         """
         self.unsaved_ranges: list[Fragment] = []

@@ -3,17 +3,11 @@
 `formats.py` defines how each record is encoded. This module decides which records a commit writes
 or deletes:
 
-* The causal context, and the *baseline* to which its encoding refers.
-* One record for each changed key. Most keys have a single write, which takes a *compact* record.
-* The *log*, which has the key of each recent update, and the batches among these updates.
-* The *truncated* dots, which have left the log. The *evicted* dots among them may not have reached
-  all replicas yet.
-* *Range records*. Keys that arrive ahead of other updates have an *extra context*. If many keys
-  have the same extra context, it is saved once, so that their records can stay compact.
-
-A *dot* is the ID of an update, and a *leaf* is a key with its live writes. The baseline is a shared
-version vector that encoded contexts omit. An extra context has the dots that count as seen for one
-key alone.
+* The causal context, and the baseline to which its encoding refers.
+* One record for each changed key. Most keys have a single write, which takes a compact record.
+* The log, and the batches among its updates.
+* The truncated dots, and the evicted dots among them.
+* The range records, which let the records of keys with an extra context stay compact.
 """
 
 from __future__ import annotations

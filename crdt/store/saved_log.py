@@ -1,8 +1,8 @@
 """Tracks which entries of a store's log need a disk record.
 
-The log maps each dot to its key. A leaf record already contains the dot of its write, so it
-*implies* that log entry. An entry gets a record of its own only if the write is replaced before the
-log is truncated. Most writes therefore cost one row, instead of two rows and a deletion.
+A leaf record already contains the dot of its write, so it implies that log entry. An entry gets a
+record of its own only if the write is replaced before the log is truncated. Most writes therefore
+cost one row, instead of two rows and a deletion.
 
 Release 0.4.0 reads this format, because it restores missing log entries from the leaves.
 """

@@ -1,20 +1,14 @@
 """Decodes and validates the disk records of a store. Start with `read_records`.
 
-The records (see `formats.py`) hold the store's causal context, one *leaf* for each key, and the
-*log*, which has the key of each recent update. A leaf is a key with its concurrent writes. Members
-pull missing updates from the log, so every dot of the context must end up either in the log or
-among the *truncated* dots, for which the log is known to have no entry.
+The records (see `formats.py`) hold the store's causal context, one leaf for each key, and the log.
+Members pull missing updates from the log, so every dot of the context must end up either in the log
+or among the truncated dots.
 
-The *extra context* of a key has the dots seen for that key alone, beyond the store's context. A
-*range sync* copies another member's data one key range at a time, and adopts that member's context
-only at the end. After a crash in between, the copied writes are therefore covered only by extra
-contexts. A *range record* saves one such context for many leaves.
+A range sync adopts the other member's context only after the last key range. After a crash before
+that point, the copied writes are therefore covered only by extra contexts, which may be in range
+records.
 
-A *fragment* is an encoded set of leaves with a causal context. It may omit a *baseline*, which is a
-version vector that the members share. A *batch* is a run of one replica's dots that must become
-visible together, and is stored as a `Span`: (replica, first counter, last counter).
-
-Almost every leaf has a *compact* record with a single write. A store can have millions of them, so
+Almost every leaf has a compact record with a single write. A store can have millions of them, so
 they are decoded column by column with `map` and `compress`, whose loops run in C.
 """
 

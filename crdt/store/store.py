@@ -1,32 +1,31 @@
 """The replicated data of one member: named CRDTs, and the messages that replicate them.
 
-**Data model.** All values share one table, `entries`, which maps each key to its writes. A key with
-its writes is a *leaf*: a set element, a map entry, or one writer's part of a counter. A key starts
-with the encoded name of its value, and one byte for the type.
-
-Every update has a unique ID, its *dot*: `(replica, counter)`. A *span* of dots is `(replica, first,
-last)`. The store's `context` is the set of dots that it has seen, and its `log` maps each recent
-dot to the key that the update has changed.
+**Data model.** All values share one table, `entries`, which maps each key to its writes. A key
+starts with the section of its value. The store's `context` is the set of dots that it has seen, and
+its `log` maps each recent dot to the key that the update has changed.
 
 **Replication.** The store does no I/O. It produces and consumes messages, whose decoded form is a
-`Fragment`: some leaves with the sender's context. Updates reach a peer in three ways:
+`Fragment`. Updates reach a peer in three ways:
 
-1. *Push.* `take_unsent` returns the keys of the latest local updates, which the node sends at once.
-2. *Pull.* Subtracting a peer's context from the local context gives the dots that the peer is
+1. In a push, `take_unsent` returns the keys of the latest local updates, which the node sends at
+   once.
+2. In a pull, subtracting a peer's context from the local context gives the dots that the peer is
    missing, and the log gives their keys, without any scan.
-3. *Range sync.* The log is truncated at the dots that all replicas have. A peer that is missing a
-   truncated dot, such as a new member, compares hashes of key ranges instead.
+3. In a range sync, a peer that is missing a truncated dot, such as a new member, compares hashes of
+   key ranges instead.
 
 Two rules make this correct under message loss, duplication and reordering: a dot enters a context
 only together with its effect, and a message carries the entire state of each of its keys.
 
-**Batches.** A *batch* is a span of dots that every replica must merge as a whole. A later write to
-one of its keys may reveal the batch's effect, so a message lists the batches that it *depends* on,
-and a replica that would be left with part of one rejects the message.
+**Batches.** Every replica must merge the dots of a batch as a whole. A later write to one of its
+keys may reveal the batch's effect, so a message lists the batches that it depends on, and a replica
+that would be left with part of one rejects the message.
 
 **Ownership.** The base class, `TrackingKernel`, applies every change atomically, and reports it to
 the log and the indexes. `Store` adds named values, messages, garbage collection and persistence.
-Code outside `crdt` may read the store and empty its `queues`, but assigns no attribute.
+Before the node reads the tables, `abort_open_batch` rolls back a batch whose block is waiting, and
+`complete_pending_change` finishes a change that an exception has interrupted. Code outside `crdt`
+may read the store and empty its `queues`, but assigns no attribute.
 """
 
 from __future__ import annotations
@@ -96,21 +95,6 @@ class Store(TrackingKernel):
     """
 
     def __init__(self, replica: str, clock: HybridClock) -> None:
-        # Besides `entries`, `context` and `log`, this class uses these inherited fields:
-        #
-        #     key_index      The sorted keys that readers can see. It is updated lazily.
-        #     hashes         The hashes for range sync, which are also updated lazily.
-        #     range_merger   Merges a range sync. Its `progress` is None while there is none.
-        #     update_log     Owns `log` and its `batches`, and knows which dots were truncated.
-        #     queues         The changed keys that the node has yet to send, save or examine.
-        #     expiries       The times at which the writes with a TTL expire.
-        #     timed_names    The names that have a deadline (`Node.expire`), by their key prefix.
-        #     hidden         The writes that readers must not see, because that deadline has passed.
-        #     version        Increases with every local update and every merge.
-        #
-        # Two inherited methods make the tables consistent before the node reads them.
-        # `abort_open_batch` rolls back a batch whose block is waiting, and
-        # `complete_pending_change` finishes a change that an exception has interrupted.
         super().__init__(replica, clock)
         self.baselines: dict[bytes, Baseline] = {}
         """The recent baselines by ID, oldest first. The context's own baseline is never dropped."""
@@ -261,8 +245,8 @@ class Store(TrackingKernel):
     def enable_lanes(self) -> LaneWriter:
         """Make counters use lanes, so that a new process can continue the parts of an old one.
 
-        A *lane* is the exclusive right to write one part of every counter. The store reports
-        changed keys to `lanes`, in case they revive a part that was removed from an unowned lane.
+        The store reports changed keys to `lanes`, in case they revive a part that was removed from
+        an unowned lane.
         """
         self.lanes = LaneWriter(self.replica)
         return self.lanes
@@ -416,9 +400,8 @@ class Store(TrackingKernel):
     def digest(self) -> str:
         """Return a hex digest of the causal context and of the visible writes that have no TTL.
 
-        It excludes *extra contexts*: the dots that were seen for one key alone, because the key
-        arrived ahead of other updates. When a replica is lost along with its last updates, some
-        peers retain an extra context for those updates forever, while other peers never get one.
+        It excludes extra contexts. When a replica is lost along with its last updates, some peers
+        retain an extra context for those updates forever, while other peers never get one.
         """
         state = self.hashes.combined().to_bytes(16, "big") + self.context.fingerprint()
         return blake2b(state, digest_size=16).hexdigest()
@@ -463,8 +446,8 @@ class Store(TrackingKernel):
         covered = CausalContext(span for _, spans in fragment.covered_by_key() for span in spans)
         return not covered.covers(missing)
 
-    # Baselines. A *baseline* is a version vector that the members share. A message names its
-    # baseline by ID and lists only the dots beyond it, so it does not grow with every past replica.
+    # Baselines. A message names its baseline by ID and lists only the dots beyond it, so it does
+    # not grow with every past replica.
 
     def learn_baseline(self, baseline: Baseline) -> None:
         """Remember `baseline`, so that messages encoded relative to it can be decoded."""
@@ -483,9 +466,8 @@ class Store(TrackingKernel):
         self.learn_baseline(baseline)
         return True
 
-    # Garbage collection. An update is *stable* once every replica has committed it, and this
-    # replica has all concurrent updates. Its log entry can then be dropped, along with any
-    # *tombstone* that it left: a key that is kept only to record a delete or a counter reset.
+    # Garbage collection. Once an update is stable and this replica has all concurrent updates, its
+    # log entry can be dropped, along with any tombstone that it left.
 
     @property
     def stable(self) -> CausalContext:

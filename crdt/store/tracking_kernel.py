@@ -1,13 +1,7 @@
 """The lower half of `Store`: applies each change, and reports it to the log, hashes and queues.
 
-The base class, `Kernel`, is a plain CRDT. Its table `entries` maps each key to its writes, and a
-key with its writes is a *leaf*. A write is `(stamp, replica, counter, payload)`. The pair
-`(replica, counter)` is its *dot*, a *span* of dots is `(replica, first, last)`, and `context` is
-the set of all dots that have been seen. A key that arrived ahead of other updates also has an entry
-in `extra_contexts`: the dots that count as seen for this key alone.
-
-To replicate and save that state, a member must know what has changed. Every local write, merge and
-rollback therefore takes the same path:
+The base class, `Kernel`, is a plain CRDT. To replicate and save its state, a member must know what
+has changed. Every local write, merge and rollback therefore takes the same path:
 
 1. The kernel computes a `Change`, without modifying anything.
 2. `_commit` stores the change in `_pending_change`, and calls `_apply` and then `_notify`.
@@ -24,7 +18,7 @@ dot is in the log.
 
 Merges, messages and the disk use both tables, whereas readers use only `entries`. That makes
 `removals` useful for a second purpose: when a whole name expires (`Node.expire`), its live writes
-are *hidden* from readers by moving them there.
+are hidden from readers by moving them there.
 """
 
 from __future__ import annotations
@@ -102,9 +96,7 @@ class TrackingKernel(Kernel):
         self.expiries.defers_hiding = True
         self.key_index = KeyIndex(self.is_visible, self._all_keys, self._path_steps, self.expiries)
         self.hashes = LeafHashes(self, self.removals, self.abort_open_batch)
-        """The hashes for a *range sync*, in which a member that is far behind compares all keys
-        with a peer. Code that modifies a leaf must add its key to `hashes.changed`.
-        """
+        """Code that modifies a leaf must add its key to `hashes.changed`."""
         self.range_merger = RangeMerger(self, self.hashes)
         """Merges the key ranges that arrive in a range sync. Its `progress` is None outside a range
         sync, and its `newcomer_keys` is None except in the first range sync of a new member.
@@ -118,8 +110,7 @@ class TrackingKernel(Kernel):
         """Decides which writes to hide, because the deadline of their name has passed."""
         self.short_contexts = ShortContexts(self.replica)
         """Remembers the writes of other replicas that a key has lost to a local write or to garbage
-        collection. A push can then carry a *short context*, which names these writes instead of all
-        seen dots of other replicas.
+        collection. A push can then carry a short context, which names these writes.
         """
 
         # The setup methods of `Store` describe and change these settings and callbacks.
@@ -321,16 +312,15 @@ class TrackingKernel(Kernel):
         This is the hot path. In the common case it performs the steps of `_apply` and `_notify`
         inline, which is three times faster than building a `Change`. A test compares both paths.
 
-        From the result, the caller can build the write's *delta*: a small CRDT with only this
-        write. The delta's context must cover the writes that it replaces, and has three sources:
+        From the result, the caller can build the write's delta. The delta's context must cover the
+        writes that it replaces, and has three sources:
 
         * `base` is a snapshot of the context. All writes between two merges share the snapshot,
           which avoids a copy for each write.
         * `counter` adds the local dots since the snapshot, up to the dot of this write.
         * `replaced` adds the dots of the replaced writes, which `base` may lack. `base` omits the
-          *baseline*, a version vector of old dots that the members share, because a delta would
-          otherwise list every replica that has ever written. Without a baseline, `replaced` may
-          be empty.
+          baseline, because a delta would otherwise list every replica that has ever written.
+          Without a baseline, `replaced` may be empty.
 
         Returns:
             The key's new writes, `counter`, `base` and `replaced`.
@@ -434,7 +424,7 @@ class TrackingKernel(Kernel):
     #     closed    The writes are rolled back, `open_batch` is None, and writes are accepted again.
     #
     # Normally the exit of the `with` statement closes the batch. If an interrupt skips the exit,
-    # the running or aborted batch is *abandoned*, and the next user of the store closes it. The
+    # the running or aborted batch is abandoned, and the next user of the store closes it. The
     # store detects this in two ways: the `BlockToken` is freed with the frame of `run_batch`, or a
     # threaded node sets `Block.has_exited` after the block.
 
@@ -569,10 +559,10 @@ class TrackingKernel(Kernel):
         # Bypass this class's `_commit`, which would record the dots again.
         super()._commit(change)
 
-    # Merging. The kernel runs a merge on a *draft*: a shallow copy of itself that records a
-    # `Change` in `_plan` instead of modifying the tables. `_join_leaves` first tries
-    # `_join_in_bulk`, and then calls `_join_leaf` for each remaining key. The results enter the
-    # plan through `_set_writes` and `_record_dots`.
+    # Merging. The kernel runs a merge on `draft`, a shallow copy of itself that records a `Change`
+    # in `_plan` instead of modifying the tables. `_join_leaves` first tries `_join_in_bulk`, and
+    # then calls `_join_leaf` for each remaining key. The results enter the plan through
+    # `_set_writes` and `_record_dots`.
 
     def _draft(self) -> Self:
         self.abort_open_batch()

@@ -1,10 +1,8 @@
-"""The log of a store, which maps the dot of each recent update to the key that it changed.
+"""The update log of a store, from which peers pull the keys that they are missing.
 
-A *dot* is the ID of an update: its replica and a counter.
-
-Each dot that the store has seen is either *logged* or *truncated*. A peer that is missing only
-logged dots can pull their keys. Normally a dot is truncated once it is *stable*, which means that
-all replicas have it. A dot can also be truncated before it is stable:
+Each dot that the store has seen is either logged or truncated. A peer that is missing only logged
+dots can pull their keys. Normally a dot is truncated once it is stable. A dot can also be truncated
+before it is stable:
 
 * The dot arrived in a compacted delta, which does not name every dot's key (`compaction.py`).
 * The dot was evicted, because a slow peer made the log too long (`evicted_log.py`).

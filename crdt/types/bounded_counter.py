@@ -1,8 +1,7 @@
 """A counter that never drops below zero, on any replica and during any partition.
 
-The value is divided among the replicas as *rights*, and a replica may decrement up to its rights
-without coordination. An increment creates rights on the replica that makes it, and a transfer moves
-rights to a different replica.
+A replica may decrement up to its rights without coordination. An increment creates rights on the
+replica that makes it, and a transfer moves rights to a different replica.
 
 Each replica writes only its own part, a `_Row` whose totals only grow. A replica's rights are its
 increments and incoming transfers, minus its decrements and outgoing transfers, but at least 0. A
@@ -45,7 +44,7 @@ class _Row(NamedTuple):
 class BoundedCounter(Counter):
     """A counter that never drops below zero.
 
-    The value is divided among the replicas as *rights*. A replica can decrement or transfer only as
+    The value is divided among the replicas as rights. A replica can decrement or transfer only as
     much as it has rights to.
 
     >>> a = BoundedCounter("a")
@@ -118,7 +117,7 @@ class BoundedCounter(Counter):
 
     @value_mutator(if_reentrant=REJECT_IF_REENTRANT)
     def inherit(self, replica: str) -> Delta:
-        """Claim the rights of `replica`, which must have stopped writing, and return the delta.
+        """Take the rights of `replica`, which must have stopped writing, and return the delta.
 
         If several replicas inherit concurrently, only one keeps the rights after they merge. Rights
         can be spent twice if a losing replica decremented before the merge, or if `replica` made

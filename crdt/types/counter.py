@@ -1,12 +1,11 @@
 """The base class of the counters.
 
-A counter consists of *parts*. Each part is a key with a single writer, and its payload holds that
-writer's running totals. Totals only grow, so concurrent payloads merge by element-wise maximum. A
-part is named after its replica, except that a `PNCounter` in a cluster has one part per *lane*: a
-writer identity that passes from one process to the next (see `core/lanes.py`).
+The totals of a part only grow, so concurrent payloads merge by element-wise maximum. A part is
+named after its replica, except that a `PNCounter` in a cluster has one part per lane (see
+`core/lanes.py`).
 
 Releases up to 0.3.0 instead added the totals of an exited replica to the part of a running one. A
-*takeover mark* on the old part records this, so that the amount is not counted twice.
+`TakeoverMark` on the old part records this, so that the amount is not counted twice.
 """
 
 from __future__ import annotations
@@ -127,7 +126,6 @@ class Counter(Replicated):
 
     def _parts(self) -> Sums | list[bytes]:
         """Return the cached sums, or the keys of the parts if there are only a few."""
-        # The kernel is the replica's state. Its `timed_names` are the values with a deadline.
         if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
         kernel = self._kernel

@@ -1,11 +1,7 @@
 """A grow-only counter. Each replica writes one part, whose payload is the replica's total.
 
-A *part* is one key in the *kernel*, the map that holds a replica's state, and the counter's value
-is the sum of all parts. The base class keeps two sums of the `_terms` of the parts: `VALUE`, and
-`MAGNITUDE`, which counts both increments and decrements and serves the overflow check. The two are
-equal for this type.
-
-On a node, `Node.expire` can give a counter a deadline. `kernel.timed_names` lists such values.
+The base class keeps two sums of the `_terms` of the parts: `VALUE`, and `MAGNITUDE`, which counts
+both increments and decrements and serves the overflow check. The two are equal for this type.
 """
 
 from __future__ import annotations

@@ -1,16 +1,12 @@
 """An observed-remove map whose values are CRDTs, nested to any depth.
 
-All nested values share one flat, sorted table, the *kernel*. Each row is a *leaf*, such as a set
-element or a register, with its live writes. Each leaf's key starts with the path to its value (see
-`paths.py`), so a nested value uses the same class as a standalone value. An entry has no leaf of
-its own: a key exists as long as some value below it has a leaf that is visible to readers.
+All nested values share one flat, sorted kernel. Each leaf's key starts with the path to its value
+(see `paths.py`), so a nested value uses the same class as a standalone value. An entry has no leaf
+of its own: a key exists as long as some value below it has a leaf that is visible to readers.
 
 Deleting a key removes the observed writes of every leaf below it. A concurrent update survives,
 because the delete has not seen it, but the older data around it does not come back. A deleted
 counter leaves a tombstone, which separates the deleted amount from later increments.
-
-In a cluster, a top-level value can have an expiry deadline, and is then in `timed_names`. A read of
-such a value first calls `_hide_if_expired`, so that it never returns expired data.
 
 Reference: Almeida, Shoker, Baquero, "Delta state replicated data types" (2018), section 7.4.
 """

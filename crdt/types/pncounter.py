@@ -1,17 +1,15 @@
 """A counter that counts every increment and decrement exactly once, even across resets.
 
-A counter consists of *parts*. Each part is a key that holds one writer's running totals of
-increments and decrements, and also records how much of each total has been observed by resets. The
-value is the sum of the remainders. A reset thus subtracts exactly the updates it has seen:
-concurrent increments survive, and two concurrent resets never subtract the same amount twice. The
-price is that a fully reset part remains as a tombstone until it is garbage-collected.
+Each part holds one writer's running totals of increments and decrements, and also records how much
+of each total has been observed by resets. The value is the sum of the remainders. A reset thus
+subtracts exactly the updates it has seen: concurrent increments survive, and two concurrent resets
+never subtract the same amount twice. The price is that a fully reset part remains as a tombstone
+until it is garbage-collected.
 
 The writer of a standalone counter is its replica. In a cluster, every start of a process creates a
-new replica, so the writer is instead a *lane*: an identity that passes from one process to the
-next. A restart therefore adds no part.
+new replica, so the writer is instead a lane. A restart therefore adds no part.
 
-The *kernel* is the replica's state. Its `entries` map the key of each part to the part's concurrent
-writes, and its `lanes` is None outside a cluster. A counter with many parts caches their `Sums`.
+The kernel's `lanes` is None outside a cluster. A counter with many parts caches their `Sums`.
 
 **Takeover marks.** Releases up to 0.3.0 folded the parts of exited replicas into the part of a
 running replica, and marked each folded part with the range of totals that it was moved to. These

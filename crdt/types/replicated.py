@@ -1,19 +1,14 @@
 """The base class of the CRDT types, and the deltas that their mutators return.
 
-A *kernel* holds the state of one replica: a map from keys to live writes, and a causal context. It
-also implements the merge. A *leaf* is a key with its writes, such as a set element or a map entry.
-A *fragment* is a set of leaves with their context, and represents a delta or a full state.
-
 A CRDT type is a thin view over a kernel. It chooses the key and payload of each update, and decides
 how concurrent payloads appear to a reader. It has no merge logic of its own. A standalone value
 owns its kernel. A value on a node or inside a map is the same kind of view, restricted to a key
 prefix in a larger kernel.
 
-On a node, each outermost value has a *name*. Its keys begin with the encoded name (`_name_prefix`),
-followed by one byte for the `KIND` of its type. `Node.expire` can give a name a deadline, and the
-node then lists the name in `kernel.timed_names`. Once the deadline has passed, the next access
-*hides* the name's writes from readers. The writes are not removed at once, because another member
-may have extended the deadline.
+On a node, the keys of a value begin with the encoded name (`_name_prefix`), followed by one byte
+for the `KIND` of its type. `Node.expire` can give a name a deadline, and the node then lists the
+name in `kernel.timed_names`. Once the deadline has passed, the next access hides the name's writes
+(`store/hidden_writes.py`).
 """
 
 from __future__ import annotations

@@ -1,16 +1,10 @@
 """One replica of a shard: a last-writer-wins map that synchronizes without a log.
 
-A *shard* is one partition of the entries of all sharded maps, and only a few members store it. A
-*leaf* is one key with its *live* writes, which are the writes that no other write has replaced. The
-*kernel* holds the leaves and the causal context. A key has an *extra context* while it is known to
-have seen dots that the causal context lacks. The kernel's `expiries` indexes the keys with a TTL:
-`deadlines` has those that are yet to expire, and `hidden` those that have an expired write.
-
 The fully replicated store keeps a log of updates to find what a peer is missing. A log costs memory
-for every update, and a node holds hundreds of shards, so shards synchronize using dots alone. In
-such a *repair*, a replica sends the leaves that have a write the peer has not seen, along with the
-dots of all its live writes. The peer already has the remaining leaves, so it can reconstruct and
-merge the full state.
+for every update, and a node holds hundreds of shards, so shards synchronize using dots alone. A
+shard replica sends the leaves that have a write the peer has not seen, along with the dots of all
+its live writes. The peer already has the remaining leaves, so it can reconstruct and merge the full
+state.
 
 The caller supplies each write's timestamp. A request that arrives twice, by different routes,
 therefore results in the same write.
@@ -326,7 +320,7 @@ class Shard(LWWMap):
     def omit_from_record(self, saved: CausalContext) -> None:
         """Leave the dots `saved` out of the record of the context. The caller saves them.
 
-        These dots become the context's *baseline*, and the context stores only the dots beyond it.
+        These dots become the context's baseline.
         """
         self.seen.use_baseline(saved.as_baseline() if saved else NO_BASELINE)
 

@@ -1,10 +1,6 @@
 """Frees the tombstones of counter parts whose lane has no owner, as after a crash.
 
-A counter is the sum of its *parts*, each of which holds the running totals of one writer. A *lane*
-is the exclusive right to write one part of every counter, and passes from process to process. A
-reset leaves a tombstone with the part's totals, so that only later increments count. A part is
-*visible* while it counts toward the value, and a tombstone is *stable* once all members have it.
-
+A reset leaves a tombstone with the totals of each part, so that only later increments count.
 Suppose that B resets A's part at a total of 10, while A concurrently counts on to 12 and crashes
 before it sends the 12. If the 12 ever returns, the counter must read 2. Without the tombstone, it
 would read 12. Only the owner of a lane knows that a reset part has no such later version, which can
@@ -12,8 +8,7 @@ be in any copy of a data directory, or in a backup. No exact rule can therefore 
 that were reset, but they need only a few bits:
 
 1. Any member may remove a tombstone, if it adds the totals to the archive
-   (`coterie.crdt.maintenance.part_archive`) in the same batch. The archive is an internal map of
-   *blocks*, in which the name of a part determines its block and offset.
+   (`coterie.crdt.maintenance.part_archive`) in the same batch.
 2. Archived totals only grow, and are never removed.
 3. A member that has a later version of an archived part writes the tombstone again.
 
@@ -108,7 +103,6 @@ class ArchivedParts:
         me = self._membership.me
         if self._writer.tombstones and "archive" not in self._timers and not me.is_observer:
             # The members wait for different times, so the first member usually does all the work.
-            # An observer is a member that takes no work.
             others = self._membership.others()
             rank = sum(other.name < me.name and not other.is_observer for other in others)
             self._timers.set("archive", now + (1 + rank) * self._delay, self._start_archiving)

@@ -1,18 +1,15 @@
 """Keeps counters exact after `Node.erase` has removed the tombstones of their parts.
 
-A counter is the sum of its *parts*, each of which has one writer's running totals. A *lane* is the
-exclusive right to write one part of every counter, and one process at a time owns it. A reset
-leaves a tombstone with the part's totals, so that only later increments count.
+An erasure removes every trace of a value. The tombstone of a part says how much was reset, but also
+contains the name of its counter, so it is removed too, even if the owner of its lane is absent.
+Suppose that a part was reset at 5, while its absent owner had already counted to 6. When the owner
+returns, the counter would read 6, not 1.
 
-An erasure removes every trace of a value. A tombstone contains the name of its counter, so it is
-removed too, even if the owner of its lane is absent. Suppose that a part was reset at 5, while its
-absent owner had already counted to 6. When the owner returns, the counter would read 6, not 1.
-
-The erasure therefore leaves an anonymous *record* in a replicated map: the name of the part, which
-is unique in the cluster, and the totals that were reset. A member that has both a record and a
-later version of the part writes the tombstone again. A record does not name its counter, so the
-member must scan all keys for the part. Only the owner of the lane removes the record, once the
-restored tombstones are *stable*, which means that every member has them.
+The erasure therefore leaves an anonymous record in a replicated map: the name of the part, which is
+unique in the cluster, and the totals that were reset. A member that has both a record and a later
+version of the part writes the tombstone again. A record does not name its counter, so the member
+must scan all keys for the part. Only the owner of the lane removes the record, once the restored
+tombstones are stable.
 
 This module mirrors the records in `LaneWriter.erased`, by lane and part. Adding "lanes" to the
 pending work schedules a call of `run_pending`.

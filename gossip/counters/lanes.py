@@ -1,17 +1,14 @@
 """Hands counter lanes from one process to the next, so that counters do not grow with restarts.
 
-A counter is the sum of its *parts*. Each part has one writer, and a merge keeps its highest total.
-With a part per process, every restart would add a part to every counter. The obvious remedy is to
-let a new process continue the part of a stopped one. But suppose that A counts to 10 and becomes
-unreachable, when B has only seen 7. B continues the part and adds 2, which gives 9. When A's 10
-arrives, the merge keeps 10 instead of 12. No timeout can tell B that it has seen A's last total.
+Each part of a counter has one writer, and a merge keeps its highest total. With a part per process,
+every restart would add a part to every counter. The obvious remedy is to let a new process continue
+the part of a stopped one. But suppose that A counts to 10 and becomes unreachable, when B has only
+seen 7. B continues the part and adds 2, which gives 9. When A's 10 arrives, the merge keeps 10
+instead of 12. No timeout can tell B that it has seen A's last total.
 
 B therefore continues A's parts only if A hands them over, and once B has everything that A had.
-What A hands over is a *lane*: the exclusive right to write one part in every counter. If A crashes,
-B starts a new lane, which costs space but loses no increment.
-
-Resetting a counter leaves each part as a tombstone, which records the totals that were reset. A
-part is *completely reset* if it has no later increment.
+What A hands over is its lane. If A crashes, B starts a new lane, which costs space but loses no
+increment.
 
 Counters are exact as long as no lane has two owners, and each owner has seen all increments in its
 lane. The following rules ensure this without a timeout, a failure detector or an operator:
@@ -20,14 +17,14 @@ lane. The following rules ensure this without a timeout, a failure detector or a
 2. **Handoff.** Only the owner transfers a lane. The owner writes the recipient's replica ID into
    the lane's record, and stops using the lane.
 3. **Catch-up.** The recipient waits until it has seen everything the previous owner had seen.
-4. **Collection.** Only the owner removes a completely reset part without a trace. Other members
-   must record its totals (`archived_parts.py`), and so must `erase` (`erased_parts.py`).
-5. **Fresh keys.** The key of a completely reset part is never used again.
-6. **Parking.** An owner that stops without a successor writes a list of *acceptors* into the
-   record: the data directories of all recent members. A later process claims the lane by adding its
-   replica ID, and owns the lane once every acceptor has persisted the claim as the only version of
-   the record. If two claims compete, each acceptor persists one of them first, so a single acceptor
-   that was never cloned is enough to prevent two owners.
+4. **Collection.** Only the owner removes a fully reset part without a trace. Other members must
+   record its totals (`archived_parts.py`), and so must `erase` (`erased_parts.py`).
+5. **Fresh keys.** The key of a fully reset part is never used again.
+6. **Parking.** An owner that stops without a successor writes a list of acceptors into the record:
+   the data directories of all recent members. A later process takes over the lane by adding its
+   replica ID, and owns the lane once every acceptor has persisted that write as the only version of
+   the record. If two takeovers compete, each acceptor persists one of them first, so a single
+   acceptor that was never cloned is enough to prevent two owners.
 
 The records are entries of an internal map, and are never deleted. This module reads all concurrent
 versions of a record, and a record with several has no owner. Each version travels with its writer's
@@ -35,19 +32,16 @@ full causal context, which tells a recipient when it has caught up. A handoff al
 under which the owner wrote to sharded maps (`coterie.crdt.core.shard_writer`).
 
 Everything else is policy, and affects only space. A starting process requests a lane from the
-*keeper* of a lane that appears to be available. The keeper is the member that inherited the lane,
-or the first acceptor of a parked lane. Only the keeper claims a parked lane, so claims rarely
-compete.
+member that has inherited an available lane, or from the first acceptor of a parked lane. Only that
+acceptor takes over a parked lane, so takeovers rarely compete.
 
 A process can own several lanes, but increments in only one:
 
 * `_default_lane` is the lane that the process has created for itself.
-* `_owned` has the lanes that the process has received or claimed.
+* `_owned` has the lanes that the process has received or taken over.
 * `writer.lane` is the lane for the next increment, and is one of the above.
 * `writer.last_used_lane` is the lane of the latest increment or sharded write. It is empty before
   the first, and so tells whether a lane has been used.
-
-The type `Claim` is SWIM's record of a member, and has nothing to do with the claim of a lane.
 """
 
 from __future__ import annotations
@@ -79,12 +73,12 @@ LANE_TIMEOUT_NS = SECOND // 2
 """Maximum time by which waiting for a lane delays readiness or application startup."""
 
 REQUEST_TIMEOUT_NS = 5 * SECOND
-"""How long a keeper has to catch up, claim a lane and hand it off."""
+"""How long the asked member has to catch up, take over a lane and hand it off."""
 
 RETRY_INTERVAL_NS = 10 * MILLISECOND
 """Initial backoff between requests to an acceptor. It doubles up to `Timing.reconnect_interval`."""
 
-MAX_CLAIM_BYTES = 256
+MAX_CONFIRMATION_BYTES = 256
 
 MAX_TOMBSTONES_PER_SLICE = 500
 """Maximum number of tombstones to remove in one slice."""
@@ -94,9 +88,9 @@ class LaneRecord(NamedTuple):
     """The replicated record of a lane."""
 
     owner: str
-    """The replica that received or is claiming the lane. Empty while the lane is parked."""
+    """The replica that received or is taking over the lane. Empty while the lane is parked."""
     acceptors: tuple[str, ...]
-    """The directories that must confirm a claim, keeper first. Empty after a handoff."""
+    """The directories that must confirm a takeover. Empty after a handoff."""
     is_spare: bool
     """Whether the owner inherited the lane without requesting it, and so may give it away."""
     writer_id: Value = None
@@ -104,12 +98,12 @@ class LaneRecord(NamedTuple):
 
 
 @dataclass(slots=True)
-class PendingClaim:
-    """A claim of this process for a parked lane."""
+class PendingTakeover:
+    """This process's takeover of a parked lane."""
 
     dot: Dot
     unconfirmed: set[str]
-    """The acceptors that have not confirmed the claim yet."""
+    """The acceptors that have not confirmed the takeover yet."""
 
 
 class LaneRequest(NamedTuple):
@@ -162,19 +156,19 @@ class Lanes:
         """The recorded lanes that this process owns, besides `_default_lane`."""
         self._unchecked: dict[str, None] = {}
         """Lanes whose records have changed, or name this process while it is still catching up."""
-        self._claims: dict[str, PendingClaim] = {}
+        self._claims: dict[str, PendingTakeover] = {}
         self._requests: deque[LaneRequest] = deque()
         self._is_caught_up = False
-        """Whether this process has the cluster's data, which it needs before claiming lanes."""
+        """Whether this process has the cluster's data, which it needs to take over lanes."""
 
-        # A starting process wants a lane, asks one keeper at a time (`_is_requesting`), and then
+        # A starting process wants a lane, asks one member at a time (`_is_requesting`), and then
         # waits for the granted lane's record (the timer "granted"). Readiness waits meanwhile.
         self._wants_lane = True
         """False once this process has received a lane that it asked for, or is leaving."""
         self._asked: set[str] = set()
-        """The replicas of the keepers that were asked for a lane. None is asked twice."""
+        """The replicas of the members that were asked for a lane. None is asked twice."""
         self._is_requesting = False
-        """Whether a request to a keeper is in flight."""
+        """Whether a request for a lane is in flight."""
         self.is_acquiring = False
         """Whether readiness is waiting for a lane."""
 
@@ -191,7 +185,7 @@ class Lanes:
     @property
     def is_busy(self) -> bool:
         """Whether a lane is being transferred to this process."""
-        # A keeper has agreed to a request, but this process does not use the granted lane yet.
+        # A member has agreed to a request, but this process does not use the granted lane yet.
         is_granted = "granted" in self._timers and self.writer.lane == self._default_lane
         return bool(self._is_requesting or is_granted or self._claims or self._unchecked)
 
@@ -220,15 +214,15 @@ class Lanes:
     def _check_ownership(self) -> None:
         """Take or give up the lanes in `_unchecked`, according to their records."""
         for lane in [*self._unchecked]:
-            record, claim = self._records.get(lane), self._claims.get(lane)
+            record, takeover = self._records.get(lane), self._claims.get(lane)
             if record is None or record.owner != self._store.replica:
                 # The lane is parked, belongs to another process, or has competing records.
                 self._claims.pop(lane, None)
                 self._disown(lane)
             elif lane in self._owned:
                 pass
-            elif record.acceptors and (claim is None or claim.unconfirmed):
-                # This process has claimed a parked lane, but not all acceptors have confirmed
+            elif record.acceptors and (takeover is None or takeover.unconfirmed):
+                # This process is taking over a parked lane, but not all acceptors have confirmed
                 # (rule 6). The next confirmation marks the lane as unchecked again.
                 self._disown(lane)
             elif self._has_seen_increments(lane):
@@ -251,7 +245,7 @@ class Lanes:
             self.writer.writer_ids.setdefault(lane, writer_id)
         self._claims.pop(lane, None)
         if self._wants_lane and not record.is_spare:
-            # This process has requested or claimed the lane. It switches even if it has already
+            # This process has requested or taken over the lane. It switches even if it has already
             # incremented in its default lane, which is then abandoned.
             self.writer.lane = lane
             self._wants_lane = False
@@ -291,8 +285,8 @@ class Lanes:
             return
         self._serve_requests(now)
         self._request_lane(now)
-        # `housekeeping` marks these writes as the protocol's own. An observer, which is a member
-        # that only replicates data, does not delay its leave for such writes.
+        # `housekeeping` marks these writes as the protocol's own. An observer does not delay its
+        # leave for such writes.
         with self._shared.housekeeping():
             self._collect_tombstones(now)
             self._erased_parts.run_pending((self._default_lane, *self._owned), now)
@@ -319,7 +313,7 @@ class Lanes:
     def _collect_tombstones(self, now: int) -> None:
         """Remove the tombstones in the lanes that this process owns (rule 4).
 
-        `writer.tombstones` has only *stable* tombstones, which all members have seen.
+        `writer.tombstones` has only stable tombstones.
         """
         tombstones = self.writer.tombstones
         for lane in (self._default_lane, *self._owned):
@@ -359,19 +353,19 @@ class Lanes:
             self._work.add("lanes")
 
     def _request_lane(self, now: int) -> None:
-        """Request a lane from the next keeper, if this process needs a lane."""
+        """Request a lane from the next member that may have one, if this process needs a lane."""
         if not self._is_caught_up or (self._needs_lane and self.is_busy):
             return
-        keeper = self._next_keeper() if self._needs_lane else None
-        if keeper is None:
+        member = self._next_provider() if self._needs_lane else None
+        if member is None:
             self._stop_waiting(now)
-        elif keeper is self._membership.me:
-            self._claim_parked_lane(now)
+        elif member is self._membership.me:
+            self._take_over_parked_lane(now)
         else:
-            self._asked.add(replica_name(keeper.extensions))
+            self._asked.add(replica_name(member.extensions))
             self._is_requesting = True
             deadline = now + REQUEST_TIMEOUT_NS
-            self._rpc.call(keeper, RpcKind.LANE_REQUEST, b"", deadline, now, self._on_lane_response)
+            self._rpc.call(member, RpcKind.LANE_REQUEST, b"", deadline, now, self._on_lane_response)
 
     def _on_lane_response(self, body: bytes | None, now: int) -> None:
         self._is_requesting = False
@@ -380,19 +374,19 @@ class Lanes:
             self._timers.set("granted", now + REQUEST_TIMEOUT_NS, self.run_pending)
         self._work.add("lanes")
 
-    def _next_keeper(self) -> Claim | None:
+    def _next_provider(self) -> Claim | None:
         """Return the member to ask for a lane, which may be this member."""
         me, directories = self._membership.me, self._members_by_directory()
-        keepers = [directories[self._records[lane].acceptors[0]] for lane in self._claimable()]
-        if me in keepers:
+        members = [directories[self._records[lane].acceptors[0]] for lane in self._available()]
+        if me in members:
             return me
         # Request spare lanes only during startup. Afterwards, the next member to start needs them
         # more.
         if self.is_acquiring:
             running = {replica_name(other.extensions): other for other in self._membership.others()}
             spare = (record.owner for record in self._records.values() if record.is_spare)
-            keepers = [running[owner] for owner in spare if owner in running] + keepers
-        unasked = (claim for claim in keepers if replica_name(claim.extensions) not in self._asked)
+            members = [running[owner] for owner in spare if owner in running] + members
+        unasked = (claim for claim in members if replica_name(claim.extensions) not in self._asked)
         return next(unasked, None)
 
     def _members_by_directory(self) -> dict[str, Claim]:
@@ -400,7 +394,7 @@ class Lanes:
         claims = (*self._membership.others(), self._membership.me)
         return {directory_id(claim.key): claim for claim in claims if has_disk(claim.extensions)}
 
-    def _claimable(self) -> list[str]:
+    def _available(self) -> list[str]:
         """Return the parked lanes whose acceptors are all running, most acceptors first."""
         parked = [lane for lane, record in self._records.items() if not record.owner]
         running = set(self._members_by_directory()) if parked else set()
@@ -419,7 +413,7 @@ class Lanes:
             self._work.add("lanes")
 
     def _serve_requests(self, now: int) -> None:
-        """Give a lane to each waiting member, claiming parked lanes as needed."""
+        """Give a lane to each waiting member, taking over parked lanes as needed."""
         while self._requests and self._is_caught_up:
             caller, deadline, respond = self._requests[0]
             lane = self._spare_lane()
@@ -428,7 +422,7 @@ class Lanes:
                 self._hand_off(lane, LaneRecord(recipient, (), is_spare=False))
                 self._flush(now)
                 respond(YES, now)
-            elif now < deadline and self._claim_for_requests(now):
+            elif now < deadline and self._take_over_for_requests(now):
                 # A lane is on its way. The request stays queued for a later `run_pending`.
                 return
             else:
@@ -451,11 +445,11 @@ class Lanes:
         is_idle = current in self._owned and self.writer.last_used_lane != current
         return current if is_idle and self._records[current].is_spare else None
 
-    def _claim_for_requests(self, now: int) -> bool:
-        """Claim lanes for the requests and this process. Return whether a request can get one."""
+    def _take_over_for_requests(self, now: int) -> bool:
+        """Take over the needed lanes, and return whether a request can get one."""
         needed_here = 1 if self._needs_lane else 0
         while len(self._claims) < len(self._requests) + needed_here:
-            if not self._claim_parked_lane(now):
+            if not self._take_over_parked_lane(now):
                 break
         # An unchecked lane may be one that this process is about to own.
         incoming_lanes = self._claims.keys() | self._unchecked.keys()
@@ -485,34 +479,34 @@ class Lanes:
             for lane in lanes:
                 self._hand_off(lane, record)
 
-    # Claims of parked lanes.
+    # Takeovers of parked lanes.
 
-    def _claim_parked_lane(self, now: int) -> bool:
-        """Claim a parked lane whose keeper is this member. Return False if there is none."""
+    def _take_over_parked_lane(self, now: int) -> bool:
+        """Take over a parked lane whose first acceptor is this member, or return False."""
         own = directory_id(self._membership.me.key)
-        lanes = [lane for lane in self._claimable() if self._records[lane].acceptors[0] == own]
+        lanes = [lane for lane in self._available() if self._records[lane].acceptors[0] == own]
         if not lanes:
             return False
         lane, record = lanes[0], self._records[lanes[0]]
         self._write(lane, record._replace(owner=self._store.replica))
         dot, _ = self._map.versions(lane)[0]
-        self._claims[lane] = PendingClaim(dot, {*record.acceptors})
+        self._claims[lane] = PendingTakeover(dot, {*record.acceptors})
         self._flush(now)
         for acceptor in record.acceptors:
             self._request_confirmation(lane, acceptor, RETRY_INTERVAL_NS, now)
         return True
 
     def _request_confirmation(self, lane: str, acceptor: str, backoff: int, now: int) -> None:
-        """Ask `acceptor` to confirm the claim of `lane`.
+        """Ask `acceptor` to confirm the takeover of `lane`.
 
         `_on_confirmation` receives the response, or None if there is none. It repeats the request
-        after `backoff` until the acceptor confirms or the claim ends.
+        after `backoff` until the acceptor confirms or the takeover ends.
         """
-        claim = self._claims.get(lane)
-        if claim is None:
+        takeover = self._claims.get(lane)
+        if takeover is None:
             return
         member = self._members_by_directory().get(acceptor)
-        body = _encode_claim(lane, claim.dot, acceptor)
+        body = _encode_takeover(lane, takeover.dot, acceptor)
         on_response = partial(self._on_confirmation, lane, acceptor, backoff)
         if member is None:
             on_response(None, now)
@@ -526,16 +520,16 @@ class Lanes:
     def _on_confirm_request(
         self, _caller: Claim, body: bytes, _deadline: int, respond: Responder, now: int
     ) -> None:
-        """Confirm a claim once it is persisted locally as the only version of its record."""
+        """Confirm a takeover once it is persisted locally as the only version of its record."""
         me = self._membership.me
         lane = body.partition(b"\0")[0].decode(errors="replace")
         versions = (
             self._map.versions(lane)
-            if len(body) < MAX_CLAIM_BYTES and has_disk(me.extensions)
+            if len(body) < MAX_CONFIRMATION_BYTES and has_disk(me.extensions)
             else []
         )
-        stored_claims = [_encode_claim(lane, dot, directory_id(me.key)) for dot, _ in versions]
-        if len(stored_claims) == 1 and stored_claims[0] == body:
+        stored = [_encode_takeover(lane, dot, directory_id(me.key)) for dot, _ in versions]
+        if len(stored) == 1 and stored[0] == body:
             self._when_saved(partial(respond, YES), now)
         else:
             respond(NO, now)
@@ -543,19 +537,19 @@ class Lanes:
     def _on_confirmation(
         self, lane: str, acceptor: str, backoff: int, body: bytes | None, now: int
     ) -> None:
-        claim = self._claims.get(lane)
-        if claim is not None and body == YES:
-            claim.unconfirmed.discard(acceptor)
+        takeover = self._claims.get(lane)
+        if takeover is not None and body == YES:
+            takeover.unconfirmed.discard(acceptor)
             self._unchecked[lane] = None
             self._work.add("lanes")
-        elif claim is not None:
+        elif takeover is not None:
             next_backoff = min(2 * backoff, self._timing.reconnect_interval)
             retry = partial(self._request_confirmation, lane, acceptor, next_backoff)
             self._timers.set((lane, acceptor), now + backoff, retry)
 
 
-def _encode_claim(lane: str, dot: Dot, acceptor: str) -> bytes:
-    """Return the request that asks the directory `acceptor` to confirm the claim `dot`."""
+def _encode_takeover(lane: str, dot: Dot, acceptor: str) -> bytes:
+    """Return the request that asks the directory `acceptor` to confirm the takeover `dot`."""
     return lane.encode() + b"\0" + pack([*dot, acceptor])
 
 

@@ -1,12 +1,11 @@
 """Returns the rights of bounded counters to the cluster when the process that holds them exits.
 
-A bounded counter stays at or above zero by dividing its value among the replicas as *rights*.
 Every start of a node creates a new replica, and only a replica with rights can decrement. Each
-exited replica therefore needs exactly one *heir*, which takes its rights, including any rights
+exited replica therefore needs exactly one heir, which takes its rights, including any rights
 transferred to the replica later:
 
-* A member that leaves transfers its rights to its successor, and names the successor as its heir in
-  an internal map.
+* A member that leaves transfers its rights to its successor (`succession.py`), and names the
+  successor as its heir in an internal map.
 * If a member has no successor, because it crashed or was alone, its heir is the next process that
   starts from its data directory.
 * If an operator forces a member to leave, the heir is the member that executes the command. If the
@@ -14,18 +13,15 @@ transferred to the replica later:
   takes the rights of all replicas that belong to no listed member, provided that no expected member
   is missing.
 
-Rights taken by two heirs could be spent twice. A member that runs from a clone of another member's
-directory therefore takes no rights (see `gossip/lifecycle/clone_detection.py`), and returns any
-rights it took before the clone was detected.
-
-A *successor* is a member that has agreed to inherit from a leaving member. In the last two cases
-above, the heir *adopts* the replica without a record in the map. A member's replica ID is in the
-`extensions` of its `Claim`, which is its entry in the member table.
+In the last two cases, the heir adopts the replica without a record in the map. Rights taken by two
+heirs could be spent twice. A member that runs from a clone of another member's directory therefore
+takes no rights (see `gossip/lifecycle/clone_detection.py`), and returns any rights it took before
+the clone was detected.
 
 No index lists the counters in which a replica has rights. A process that becomes an heir therefore
-*scans* all values of the store, a *slice* per timer callback. From then on, the store adds each
-bounded counter that a merge changes to `queues.changed_rights`, so that the heir also takes the
-rights that arrive later.
+scans all values of the store, a slice per timer callback. From then on, the store adds each bounded
+counter that a merge changes to `queues.changed_rights`, so that the heir also takes the rights that
+arrive later.
 """
 
 from __future__ import annotations
@@ -78,9 +74,9 @@ class CounterRights:
         self._scan: Iterator[BoundedCounter | None] | None = None
         """The values that the running scan has not visited. None stands for any other type."""
         self._unlisted_prefixes: tuple[bytes, ...] = ()
-        """The key prefixes under which the running scan also takes the rights of *unlisted*
-        replicas, whose member has left or is not in the member table. An empty tuple matches no
-        counter, and the prefix `b""` matches every counter.
+        """The key prefixes under which the running scan also takes the rights of unlisted replicas,
+        whose member has left or is not in the member table. An empty tuple matches no counter, and
+        the prefix `b""` matches every counter.
         """
         self.has_handed_off = False
         """Whether this member is leaving, and takes no more rights."""
@@ -132,8 +128,7 @@ class CounterRights:
         self._store.queues.disable_changed_rights()
         if successor is None or not self.has_counters():
             return False
-        # The record lasts for the horizon, the time for which the cluster waits for an absent
-        # member.
+        # The record lasts for the horizon.
         ttl = min(self._horizon / SECOND, MAX_TTL_SECONDS)
         # The earlier replicas of this directory get a record too, in case it is not used again.
         adopted = dict.fromkeys(previous_replicas, THIS_DIRECTORY) | self._adopted
@@ -303,10 +298,7 @@ class CounterRights:
             counter.inherit(replica)
 
     def _pass_on(self, counter: BoundedCounter, amount: int) -> None:
-        """Give a full member the rights that an operator's command has taken at this observer.
-
-        An *observer* replicates data, but unlike a *full member*, it neither votes nor takes work.
-        """
+        """Give a full member the rights that an operator's command has taken at this observer."""
         others = self._membership.full_others()
         if amount > 0 and others:
             recipient = min(others, key=lambda other: (other.state, other.name))

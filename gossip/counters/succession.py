@@ -4,9 +4,6 @@ The leaving member sends an offer before it hands anything off. A member that is
 rejects the offer, so two members never hand everything to each other. A member that accepts
 does not leave until the inheritance has arrived. Succession only saves space and keeps rights
 usable; counter values are correct without it.
-
-A *lane* permits writing one subtotal of every counter, and *rights* permit decrements of a bounded
-counter.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Infers in which cluster a backup was taken.
 
-Clusters have no ID, and several may share a name and a secret. But each write names its *replica*,
-the process that made it, and each cluster records the replicas that it has *imported* from the
-backups of other clusters. Suppose that the test cluster, with the replica t, has restored a backup
-of production, with the replica p. Production then finds these replicas in a backup:
+Clusters have no ID, and several may share a name and a secret. But each write names its replica,
+and each cluster records the replicas that it has imported from the backups of other clusters.
+Suppose that the test cluster, with the replica t, has restored a backup of production, with the
+replica p. Production then finds these replicas in a backup:
 
     Backup of              Ran there   Imported there   Source
     --------------------   ---------   --------------   -------------
@@ -12,8 +12,8 @@ of production, with the replica p. Production then finds these replicas in a bac
     An unrelated cluster   u                            OTHER_CLUSTER
 
 A cluster that was started from a copy of production's disks has imported nothing, so the replicas
-alone do not reveal it. A backup therefore also has a *manifest*, which lists the members that were
-running: the ID of each member's data directory, and its *epoch*, which grows with each restart.
+alone do not reveal it. A backup therefore also has a manifest, which lists the data directory and
+the epoch of each member that was running.
 """
 
 from __future__ import annotations

@@ -1,16 +1,15 @@
 """Works out what a restore does to one entry of a replicated value.
 
-An *entry* is what the application sees: a map entry, a set element or a counter. The store holds it
-as `Leaves`, a mapping from keys to their concurrent writes. A counter has one leaf for each
+The store holds a map entry, a set element or a counter as `Leaves`. A counter has one leaf for each
 writer's part, and every other entry has a single leaf. An entry's `Content` is what a reader gets
-from its leaves: a tuple of values, or None if the entry is absent.
+from its leaves: a tuple of values, or None if the entry is missing.
 
 Each entry has four versions:
 
     live      In the store, before the restore.
     saved     In the backup.
     merged    The join of both, in which later writes and deletes stay in effect.
-    final     After the *rewrite*, which undoes those later changes if the caller has asked for
+    final     After the rewrite, which undoes those later changes if the caller has asked for
               `undelete` or `overwrite`.
 """
 

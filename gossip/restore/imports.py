@@ -1,14 +1,14 @@
 """Records which writers a cluster knows only from the backups of other clusters.
 
-A *replica* is a process that has written data. A restore adds the backup's replica IDs to the
-causal context, where they look like former members. Later restores must tell the two apart. Suppose
-that a production backup is restored on a test cluster, which then deletes some entries. Restoring
-the test cluster's backup in production must not silently delete those entries there.
+A restore adds the backup's replica IDs to the causal context, where they look like former members.
+Later restores must tell the two apart. Suppose that a production backup is restored on a test
+cluster, which then deletes some entries. Restoring the test cluster's backup in production must not
+silently delete those entries there.
 
-An internal replicated map therefore lists the replicas of other clusters as *imported*. They are
-also listed as *taken over* if an operator has restored their backup in order to replace their lost
-cluster with this cluster. Backups include the map. Each value is a list of IDs, separated by
-spaces, and its key ends with the first of those IDs.
+An internal replicated map therefore lists the replicas of other clusters as imported. They are also
+listed as taken over if an operator has restored their backup in order to replace their lost cluster
+with this cluster. Backups include the map. Each value is a list of IDs, separated by spaces, and
+its key ends with the first of those IDs.
 """
 
 from __future__ import annotations

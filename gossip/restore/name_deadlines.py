@@ -1,10 +1,9 @@
 """Decides which deadline each name has after a restore.
 
-A *name* identifies a value, and may have a *deadline* at which the whole value expires
-(`Node.expire`). The deadlines are entries of an internal map, so the merge of a backup joins them
-like any other entry. A name thus has three deadlines: the *live* deadline in the store, the *saved*
-deadline in the backup, and the *merged* deadline. With `undelete` or `overwrite`, the restore may
-then write the saved deadline again.
+The deadlines of names (`Node.expire`) are entries of an internal map, so the merge of a backup
+joins them like any other entry. A name thus has three deadlines: `live` in the store, `saved` in
+the backup, and `merged`. With `undelete` or `overwrite`, the restore may then write the saved
+deadline again.
 
 All deadlines are in milliseconds, and None means that a name has no deadline.
 """

@@ -7,21 +7,21 @@ them, which is how a CRDT represents a delete, so production loses its orders. I
 of other clusters fails too: a standby that restores P's backup every night would never shrink.
 
 The difference is who wrote the entry. P's backup may delete P's writes anywhere, whereas T's backup
-needs permission (`allow_removals`) to delete them on P. Each write names its *replica*, the process
-that made it, and each cluster records the replicas that it has *imported* from other clusters. A
-cluster that replaces a lost one also *takes over* its replicas, by restoring with `take_rights`.
+needs permission (`allow_removals`) to delete them on P. Each write names its replica, and each
+cluster records the replicas that it has imported (`imports.py`). A cluster that replaces a lost one
+also takes over its replicas, by restoring with `take_rights`.
 
-Does removing an entry need permission? A *copy* is a cluster that has this cluster's data, as T has
-P's data.
+Does removing an entry need permission? The column "A copy" is for a cluster that has this cluster's
+data, as T has P's data.
 
     The entry's      The backup comes from
     replica          This cluster   A copy                           Another cluster
     --------------   ------------   ------------------------------   ------------------------------
     Ran here         No             Yes                              If the backup lacks the write
-    Taken over       No             Yes (*)                          Yes (*)
+    Taken over       No             Yes (1)                          Yes (1)
     Only imported    No             If the copy only imported it     No
 
-(*) Except if this restore uses `take_rights` too, with another backup of the lost cluster.
+(1) Except if this restore uses `take_rights` too, with another backup of the lost cluster.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from .imports import Imports
 def known_members(peer: Peer) -> list[Claim]:
     """Return the claims of all members that `peer` knows, whether or not they are running."""
     membership = peer.components.shared.membership
-    # The restored claims are of members that are remembered, but absent from the member table.
+    # The restored claims are of members that are remembered, but missing from the member table.
     return [membership.me, *membership.claims(), *membership.restored_claims.values()]
 
 

@@ -1,16 +1,7 @@
-"""Restores the replicated values of a backup, in four steps.
+"""Restores the replicated values of a backup, after a scan that reads the backup's metadata.
 
-1. The *scan* reads the backup's metadata.
-2. The *preview* counts what would change, so that the caller can refuse the restore.
-3. The *merge* joins the backup like the state of a peer, so later writes and deletes stay in
-   effect.
-4. The *rewrite* undoes those later changes with new writes, if the caller has asked for `undelete`
-   or `overwrite`.
-
-A backup is a sequence of *chunks*. Each chunk has the backup's causal context, and the *leaves* of
-one key range: the keys with their concurrent writes. An entry, as the application sees it, is one
-leaf, except that a counter has a leaf for each writer's part. Throughout this module, `live` refers
-to the store, `saved` to the backup, and `merged` to their join.
+Each chunk of a backup has the backup's causal context, and the leaves of one key range. Throughout
+this module, `live` refers to the store, `saved` to the backup, and `merged` to their join.
 
 A restore of `only` some names cannot adopt the backup's causal context, because the saved writes to
 all other names would then count as seen, and so as removed. `BackupJoin` therefore gives the
@@ -161,7 +152,6 @@ class StoreRestore:
         live, saved = self._store.writes_of(key), chunk.entries.get(key, ())
         if not self._is_restored(key, saved):
             return LeafVersions(key, live, saved=(), merged=live)
-        # A key's *extra context* has the dots that count as seen for that key alone.
         saved_extra = chunk.key_contexts.get(key, NO_KEY_CONTEXT).beyond
         merged = self._join.join(key, live, saved, self._store.extra_context_of(key), saved_extra)
         return LeafVersions(key, live, saved, merged)

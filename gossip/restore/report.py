@@ -56,7 +56,7 @@ class Tally:
     def count(self, before: Content, after: Content, saved: Content) -> None:
         """Count an entry, given its content before and after the restore, and in the backup.
 
-        None means that the entry is absent.
+        None means that the entry is missing.
         """
         report = self.report
         report.entries += saved is not None

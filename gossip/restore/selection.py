@@ -1,7 +1,7 @@
 """Decides which keys of the store a restore may change.
 
-Besides the application's values, the store has *internal* maps with the protocol's own state. Most
-of that state describes a cluster, such as who leads an election, and would be wrong in another
+Besides the application's values, the store has internal maps with the protocol's own state. Most of
+that state describes a cluster, such as who leads an election, and would be wrong in another
 cluster. Some of it describes the data, and must be restored with the data.
 """
 
@@ -18,8 +18,6 @@ from coterie.gossip.sharding.names import NAMES_SECTION
 
 from .backup_source import Source
 from .options import RestoreOptions
-
-# A *section* is the prefix that all keys of one value share.
 
 PER_NAME_SECTIONS = (CUTOFFS_SECTION, DEADLINES_SECTION, NAMES_SECTION)
 """The internal maps that have an entry for a name of the application: which of its writes have

@@ -3,11 +3,9 @@
 A shard is a last-writer-wins map that holds a part of the keys of every sharded map. A key starts
 with a prefix that identifies its map, and its concurrent writes are sorted with the winner first.
 
-A restore first merges the snapshot like the state of another replica, so later writes and deletes
-stay in effect. With `undelete` or `overwrite`, it then undoes those with new writes. A *selective*
-restore handles only some maps. This module only plans both steps, and changes nothing.
+This module only plans the merge and the rewrite, and changes nothing.
 
-The plan looks at three states of each key. The *content* is what a reader would see, or None:
+The plan looks at three states of each key. In each state, a reader would see some content, or None:
 
     State              Writes     Content
     In the shard now   current    before
@@ -15,7 +13,7 @@ The plan looks at three states of each key. The *content* is what a reader would
     After the merge    merged     after
 
 The merge removes an entry that the backup's cluster had seen and deleted. If that was another
-cluster, the entry may be *protected*: the restore then needs permission (`provenance.py`).
+cluster, the restore may need permission (`provenance.py`).
 """
 
 from __future__ import annotations
