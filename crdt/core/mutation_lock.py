@@ -5,9 +5,11 @@ threads may mutate a value, and a signal handler or finalizer may run in the mid
 Threads simply block. A signal handler cannot block, because the code it interrupted holds the lock
 and would never resume. Its mutation is therefore deferred until the interrupted mutation finishes.
 
-A mutator that calls another mutator also finds the lock held by its own thread. Deferring that call
-would be wrong: `return self.put(key, self[key], ttl)` would return an empty delta, and hide any
-error. The lock tells the two cases apart by the call stack, and runs a nested call at once.
+A call that finds the lock held by its own thread always counts as an interruption, so a mutator
+must not call another mutator. With `return self.put(key, self[key], ttl)`, the `put` would be
+deferred, and the caller would get an empty delta and no error. Mutators share code through
+undecorated methods instead, such as `Replicated._write`. A method that is not decorated, such as
+`update` or an override in an application's subclass, holds no lock and may call any mutator.
 
 An exception such as KeyboardInterrupt can still be raised at any line (see `kernel.py`). Between
 the lines of a `with` statement it could leave the lock held, so this module keeps each `with` and
@@ -22,8 +24,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial, wraps
-from sys import _getframe
-from types import CodeType, FrameType
 from typing import Any, ParamSpec, TypeVar
 
 from .errors import CrdtError
@@ -46,12 +46,6 @@ RUN_INLINE = "run inline"
 the node itself calls, and that signal handlers never call.
 """
 
-MUTATING_OPERATORS = ("__setitem__", "__delitem__", "__ior__", "__iand__", "__isub__", "__ixor__")
-"""Mutating methods that code calls through an operator, without naming them."""
-
-_mutator_bodies: set[CodeType] = set()
-"""The code of every method that `mutator` has decorated."""
-
 
 class MutationLock:
     """Allows one mutation at a time across all values that share this lock."""
@@ -72,7 +66,7 @@ class MutationLock:
         """Call `method` on `value` under the lock, or defer the call if it is re-entrant."""
         lock = self.critical_section
         if lock._is_owned():  # type: ignore[attr-defined]
-            return self.reenter((method, value, args, kwargs))
+            return self.defer((method, value, args, kwargs))
         if self.deferred:
             self.run_deferred()
         # Special-case the common argument counts: a call with `*args` is three times slower.
@@ -94,11 +88,7 @@ class MutationLock:
         return self.change(method, value)
 
     def reenter(self, call: DeferredCall) -> Any:
-        """Run `call` if the current mutator made it, or defer it if it interrupted this thread."""
-        method, value, args, kwargs = call
-        is_deferrable_mutator = getattr(method, "if_reentrant", RUN_INLINE) is not RUN_INLINE
-        if is_deferrable_mutator and _is_nested_call(method.__name__, value):
-            return method(value, *args, **kwargs)
+        """Defer `call`, which has interrupted a critical section of its own thread."""
         return self.defer(call)
 
     def defer(self, call: DeferredCall) -> Any:
@@ -134,35 +124,6 @@ class MutationLock:
                 _Unraisable(error)
 
 
-def _is_nested_call(name: str, value: object) -> bool:
-    """Return whether a mutator called the mutator `name` of `value`.
-
-    Python puts the frame of a signal handler or finalizer on top of the interrupted frame, as if
-    that frame had called it. A real caller differs in that its code names the function it calls.
-    Only methods of `value` and the code of the data types count as callers.
-    """
-    frame: FrameType | None = _getframe()
-    # Skip the frames of the lock, up to the wrapper that `mutator` created.
-    while frame and not frame.f_code.co_qualname.startswith("mutator."):
-        frame = frame.f_back
-    classes = {(cls.__module__, cls.__name__) for cls in type(value).__mro__}
-    callee: CodeType | None = None
-    while frame and (frame := frame.f_back):
-        code = frame.f_code
-        module = frame.f_globals.get("__name__")
-        is_own_method = any((module, scope) in classes for scope in code.co_qualname.split("."))
-        is_data_type = frame.f_globals.get("__package__") == "coterie.crdt.types"
-        # A comprehension or a local function is a constant of the code that contains it.
-        defines_callee = callee is not None and callee in code.co_consts
-        calls_callee = name in code.co_names or name in MUTATING_OPERATORS or defines_callee
-        if not (calls_callee and (is_own_method or is_data_type)):
-            return False
-        if code in _mutator_bodies:
-            return True
-        name, callee = code.co_name, code
-    return False
-
-
 class _Unraisable:
     """Reports an error to `sys.unraisablehook` by raising it from a finalizer."""
 
@@ -179,8 +140,7 @@ def mutator(
     """Decorate a mutating method so that it runs under the object's `_lock`.
 
     If `_lock` is None, the method is called directly, because the caller is node code that is
-    already in a critical section. A mutator may call other mutators of the same object by
-    name, directly or through methods of that object. Any other nested call is deferred.
+    already in a critical section. The method must not call another mutator.
 
     Args:
         if_reentrant: The value to return when the call is deferred, or one of the sentinels
@@ -191,7 +151,6 @@ def mutator(
     def decorate(original: Callable[P, T]) -> Callable[P, T]:
         method: Callable[..., Any] = original
         vars(method)["if_reentrant"] = if_reentrant
-        _mutator_bodies.add(method.__code__)
 
         @wraps(method)
         def after_expiry_check(value: Any, /, *args: Any, **kwargs: Any) -> Any:
