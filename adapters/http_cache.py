@@ -1,7 +1,7 @@
 """Cache storage in an agent, for the cache adapters' option `AGENT`.
 
-An *agent* is a daemon that runs a cluster member, and that the user operates as a service. This
-module sends each cache operation to the agent's HTTP API, so the application runs no node itself.
+This module sends each cache operation to the HTTP API of a `coterie agent` that the user operates,
+so the application runs no node itself.
 """
 
 from __future__ import annotations

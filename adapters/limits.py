@@ -7,10 +7,10 @@ Once this module has been imported, the literal URI `"coterie://"` works too, an
 `"async+coterie://"` for the strategies of `limits.aio`. The `EXACT` storage never exceeds a limit,
 and contacts other members when it needs more quota.
 
-The counts are kept by a node, which runs in this process or in a *host agent*: a background process
-that the workers of a host share. `run` calls an operation on that node by name. If the agent exits
-during a call, `run` repeats the call. Calls that count hits pass `may_retry=False`, so they are
-repeated only if the agent is known not to have applied them.
+The counts are kept by a node, which runs in this process or in the host agent. `run` calls an
+operation on that node by name. If the agent exits during a call, `run` repeats the call. Calls that
+count hits pass `may_retry=False`, so they are repeated only if the agent is known not to have
+applied them.
 
 These operations take a key, followed by its rate and its window length in seconds. `limits.window`
 also takes the kind of window, "fixed" or "sliding", before the key.

@@ -1,6 +1,6 @@
 """Tracks which broadcasts a worker has received, across all agents that serve it in turn.
 
-A *position* is the number of the last broadcast of one process that the worker has received, or no
+For each sender, the worker keeps the position of the last broadcast that it has received, or no
 longer expects. A new agent passes on all broadcasts that their senders still retain. The worker
 takes those after its positions, and notices a loss if the agent skips beyond a position.
 """

@@ -1,8 +1,8 @@
 """Measures a job that writes as fast as it can to one replica. Needs Linux.
 
-After each batch of writes, the writer stores a *mark* in a replicated map: the JSON pair of its
-write count and the time. The lag of the replica or the disk is the age of the latest mark that it
-has, so the lag of the disk is what a kill would lose.
+After each batch of writes, the writer stores a `Mark` with its write count and the time in a
+replicated map. The lag of the replica or the disk is the age of the latest mark that it has, so the
+lag of the disk is what a kill would lose.
 """
 
 from __future__ import annotations

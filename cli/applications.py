@@ -47,7 +47,7 @@ def find_socket(application: str) -> str:
 def registered_processes() -> Iterator[tuple[str, str]]:
     """Yield the directory name and the gossip address of each process, which may have exited.
 
-    Each application has a runtime directory, in which each of its processes has a numbered *slot*
+    Each application has a runtime directory, in which each of its processes has a numbered slot
     file. The file holds the address of the process, and the network namespace in which it is valid.
     """
     # The name "any" is a placeholder. The directories of all applications have the same parents.

@@ -10,8 +10,7 @@ This module is enough to run a cluster without a scenario. Scenarios act on node
 
 In the trace, `REFUSE` is a datagram that found no process, `VANISH` one that its host dropped
 silently, and `BOUNCE` an ICMP error. `UNFIT` and `HALT` are disk failures at and after the start of
-a process. The network is *intact* until corruption, a replay, a forged message or a keyring change
-gives members a reason to reject datagrams.
+a process.
 """
 
 from __future__ import annotations
@@ -272,9 +271,8 @@ class Driver:
     ) -> None:
         """Pass a datagram to the process.
 
-        Without `source`, the datagram is the quote in an ICMP error. The *backlog* is the received
-        data that the peer has not merged yet. If `processes_backlog` is false and the network is
-        intact, the caller must process the backlog later.
+        Without `source`, the datagram is the quote in an ICMP error. If `processes_backlog` is
+        false and `Network.is_intact` holds, the caller must let the peer merge the data later.
         """
         peer = host.peer
         assert peer is not None

@@ -2,8 +2,8 @@
 
 Each function mirrors the corresponding `Node` method, without the file I/O and the waiting.
 
-Erasure has two steps. `erase` removes the data, and writes a marker update, the *barrier*. Once the
-barrier is *stable*, meaning that all members have it, `purge` removes the tombstones too.
+Erasure has two steps. `erase` removes the data, and writes a marker update. Once all members have
+that update, `purge` removes the tombstones too.
 
 The module also has the operator commands and faults that are not part of the public `Handle`.
 """

@@ -1,9 +1,9 @@
 """Partition shapes, and validation of the partitions and cuts that scenarios request.
 
-A *cut* is a set of blocked one-way links. As in Jepsen, a cut is described by a *grudge*, which
-maps each sender to the nodes that it cannot reach. Grudges are directed, so they can describe any
-partition. The functions below build the common shapes from a list of node names. The order of the
-names matters: a different order produces a different partition of the same shape.
+A `Grudge`, which is named as in Jepsen, describes a cut by mapping each sender to the nodes that it
+cannot reach. Grudges are directed, so they can describe any partition. The functions below build
+the common shapes from a list of node names. The order of the names matters: a different order
+produces a different partition of the same shape.
 """
 
 from __future__ import annotations

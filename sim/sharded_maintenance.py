@@ -62,7 +62,7 @@ def erase(node: Handle, key: str | None) -> bool:
         for shard_id in [*peer.rebalancer.replicas.by_shard]:
             eraser.erase(shard_id, selection, until)
         eraser.discard_buffers(selection, until, now)
-        # Each other member applies the erasure when it receives its *order*, a replicated record.
+        # Each other member applies the erasure when it receives the replicated record of it.
         others = [member.name for member in peer.members() if member.name != peer.name]
         replica = peer.store.replica
         first = peer.store.context.last(replica) + 1

@@ -1,19 +1,23 @@
 """A background process that stores the data of an application's workers on one host.
 
-A *worker* is a process of a web application or a task queue that has passed a `HostAgent` to `use`.
-It runs no node itself, and sends its operations to an *agent* over a Unix socket. A worker imports
+A worker that has passed a `HostAgent` to `use` runs no node itself, and sends its operations to the
+host agent over a Unix socket. In this package, "agent" means the host agent. A worker imports
 neither trio nor the gossip protocol.
 
 Three rules decide who owns what:
 
-1. **The data belongs to the data directory.** A worker uses the agent of its own directory. An
-   application has one *main* agent per host and user. Any further directory gets a *second* agent,
-   which joins the main agent's cluster and exits with it.
+1. **The data belongs to the data directory.** A worker uses the agent of its own directory.
 2. **An agent belongs to the workers that are like its starter.** It inherits their settings, their
-   control group and their limits, so it makes way for a *successor* once they have exited.
-3. **A *service* belongs to nobody.** It is a main agent that `coterie host-agent` runs.
+   control group and their limits, so it makes way for a successor once they have exited.
+3. **An agent service belongs to nobody.** It keeps running without workers.
 
-A worker's *fingerprint* has hashes of its settings and of what a child process would inherit.
+The modules share these terms:
+
+* *Main agent*: the one agent that an application has per host and user.
+* *Second agent*: the agent of any further data directory. It joins the main agent's cluster, and
+  exits with the main agent.
+* *Agent service*: a main agent that `coterie host-agent` runs.
+* *Worker fingerprint*: hashes of a worker's settings, and of what a child process would inherit.
 
 In a worker:
 

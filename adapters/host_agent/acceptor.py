@@ -1,9 +1,9 @@
 """Accepts the workers' connections, and finds a thread for each request.
 
-Handing a request from one thread to another costs more than most requests do. The *leader*, the one
-thread that watches all sockets, therefore serves the quick requests itself. After each round of
-ready sockets, it makes one commit for all of them. A disk can hang, so a second thread stands by,
-and becomes the leader if it finds the first in a commit.
+Handing a request from one thread to another costs more than most requests do. As in the
+leader/followers pattern, one thread watches all sockets, and this leader itself serves the requests
+that cannot block. After each round of ready sockets, it makes one commit for all of them. A disk
+can hang, so a second thread stands by, and becomes the leader if it finds the first in a commit.
 
 A connection with any other request gets a thread of its own. That thread stays with the connection
 for as long as such requests follow each other closely, and then returns it to the leader.

@@ -83,8 +83,8 @@ class Agent:
         config: Config = pickle.loads(launch.pickled_config)  # noqa: S301
         self._launch = launch = launch.with_data_dir(config)
         self._digests = launch.digests or digests_of(config, launch.data_dir)
-        # The first worker may be a management command that runs as an *observer*, a member that
-        # uses no data directory and takes no work. The agent must be a full member regardless.
+        # The first worker may be a management command that runs as an observer. The agent must be a
+        # full member regardless.
         # `handover` makes a leaving node wait for another member to take its data. The agent would
         # then hold all requests while it waits for a successor that cannot start yet.
         self._config = replace(config, data_dir=launch.data_dir, observer=False, handover=0)

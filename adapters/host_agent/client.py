@@ -1,12 +1,15 @@
 """Finds or starts the agent that may serve this worker.
 
-A process *registers* as a worker by holding a shared file lock, which keeps the agent running. Each
+A process registers as a worker by holding a shared file lock, which keeps the agent running. Each
 connection begins with the worker's `Launch` record, which describes how to start an agent with the
 worker's settings. The agent uses it to replace itself when the settings change.
 
 A worker with a data directory uses the agent of that directory, and starts it if necessary. As long
-as the directory has no data and the worker has nothing to save there, the worker is a *guest* of a
-running main agent instead. A reload with a new `data_dir` thus needs no second agent.
+as the directory has no data and the worker has nothing to save there, the worker uses a running
+main agent instead, as a guest. A reload with a new `data_dir` thus needs no second agent.
+
+A worker runs no thread for its calls. It uses a short-lived thread to start an agent without
+blocking its caller.
 """
 
 from __future__ import annotations
@@ -349,7 +352,7 @@ class AgentClient:
         return files.seconds_since_touch(paths) < SERVICE_WAIT_SECONDS
 
     def _launch_unless_running(self) -> bool:
-        """Start the agent, unless another process is starting it. Return False if an agent runs."""
+        """Return whether this call has started an agent, or another process is starting one."""
         application, data_dir = self._application, self.launch.data_dir
         if self._launch_failure is not None and monotonic() < self._launch_failure[0]:
             raise self._launch_failure[1].with_traceback(None)

@@ -3,7 +3,7 @@
 Each worker also sends the agent a `Launch` record. Once all workers have other settings or another
 version of coterie, as after a deployment, the agent stops its node and uses such a record to start
 its successor. If the two do not share a data directory, the successor gets the data of its
-predecessor as a *snapshot* file.
+predecessor as a snapshot file.
 
 The new process reports the outcome of its start on standard output, as a pickle: True if it has
 started, False if it has found another agent, or an encoded error. A successor reports once its node

@@ -9,7 +9,8 @@ agent instead exits, and Celery's next call starts the successor.
 The agent cannot exit at once either, because gunicorn's workers are finishing their requests. Under
 systemd, their control group identifies them, and the agent waits for them. Elsewhere it waits only
 briefly. A slow request may then start a successor inside the stopping service, where no further
-signal will reach it. An agent whose starter *may be stopping* therefore exits with its starter.
+signal will reach it. An agent that is started shortly after another one got SIGTERM
+(`Launch.may_be_stopping`) therefore exits with its starter.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ A worker turns a connection into a stream with a `SUBSCRIBE` request. After the 
 only writes to that connection.
 
 A new agent fetches the broadcasts that other members still retain, and its workers reconnect in any
-order. The agent therefore keeps the recent entries, and *replays* them to each worker that comes
-from an earlier agent. The worker skips the entries that it already has (see `positions.py`).
+order. The agent therefore keeps the recent entries, and replays them to each worker that comes from
+an earlier agent. The worker skips the entries that it already has (see `positions.py`).
 """
 
 from __future__ import annotations

@@ -3,12 +3,11 @@
 The operations are the same blocking functions that a worker with an embedded node calls.
 
 A connection begins with the worker's `Launch` record. If its fingerprint differs from the agent's,
-the server *holds* the request: it neither applies nor rejects it until the agent's main loop has
-either admitted the fingerprint, or closed the server in favor of a new agent. All requests are held
-while the node starts or stops.
+the server holds the request back until the agent's main loop has either admitted the fingerprint,
+or closed the server in favor of a new agent. All requests are held while the node starts or stops.
 
-On a lone host, the acceptor's own thread applies the *quick* requests, which wait for nothing but
-the disk. Their responses wait in the `CommitQueue` instead of in a thread.
+On a lone host, the acceptor's own thread applies the requests that wait for nothing but the disk.
+Their responses wait in the `CommitQueue` instead of in a thread.
 """
 
 from __future__ import annotations

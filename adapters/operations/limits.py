@@ -8,8 +8,8 @@ counts of the two strategies apart. For both, each member decides locally from t
 members share, so the cluster can exceed a limit. If a node cannot share all counts, it ranks the
 keys by their `rate`, which is why even `count` takes that argument.
 
-An *exact* limit is never exceeded. Each member has a *quota*, which is a part of the rate, and
-contacts other members when it needs more.
+An exact limit is never exceeded. Each member spends only its own quota, and contacts other members
+when it needs more.
 """
 
 from __future__ import annotations

@@ -4,11 +4,11 @@ Each value is stored on a few processes, and the number of values is unlimited. 
 `touch` and `increase` run at the key's first reachable replica, so they are atomic among threads
 and processes while membership is stable.
 
-A starting node has *caught up* once it has joined the cluster and received the data that is not
-sharded. Until then, it may not know which members store a key. `get` reports a key that it cannot
-reach as a miss. `find` is used for sessions, where a false miss would log the user out. It waits or
-raises instead while the node is starting or recovering shards, and afterward reports a miss too.
-The map raises `CopiesUnreachable` if no replica of a key responds.
+Until a starting node has joined the cluster and received the data that is not sharded, it may not
+know which members store a key. `get` reports a key that it cannot reach as a miss. `find` is used
+for sessions, where a false miss would log the user out. It waits or raises instead while the node
+is starting or recovering shards, and afterward reports a miss too. The map raises
+`CopiesUnreachable` if no replica of a key responds.
 """
 
 from __future__ import annotations

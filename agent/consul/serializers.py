@@ -1,7 +1,7 @@
 """Serializes members, service instances and checks in Consul's JSON formats.
 
-Every field is one that Consul sends and that some client may depend on. A member appears as a
-Consul *node*, and its liveness as the node check `serfHealth`.
+Every field is one that Consul sends and that some client may depend on. A member appears as what
+Consul calls a node, and its liveness as the node check `serfHealth`.
 """
 
 from __future__ import annotations

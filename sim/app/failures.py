@@ -2,8 +2,8 @@
 
 asyncio keeps `Future._log_traceback` true until a future's exception has been retrieved, and calls
 the exception handler if it frees such a future. Failed futures are normally kept until the run
-ends. If the application has its own handler, they are *released* instead, so that the handler sees
-them.
+ends. If the application has its own handler, the futures may be freed earlier, so that the handler
+sees their exceptions.
 """
 
 from __future__ import annotations

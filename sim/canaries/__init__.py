@@ -1,4 +1,4 @@
-"""Canaries: known protocol defects that are injected on purpose to test the checkers.
+"""The canaries, which test the checkers.
 
 A checker that never reports anything may be correct, or it may be unable to detect the problem. A
 canary breaks one rule of the simulated code and adds the plan steps that expose the defect. The run

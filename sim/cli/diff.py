@@ -1,8 +1,6 @@
 """`coterie sim diff A B`: the first event in which two runs differ.
 
 Exit codes: 0 when they are equal, 1 when they differ, 2 for invalid arguments.
-
-A *canary* is a known bug that is planted on purpose, to show that the checkers detect it.
 """
 
 from __future__ import annotations

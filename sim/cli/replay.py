@@ -1,8 +1,6 @@
 """`coterie sim replay`: reruns a seed or saved plan and shows the events before a violation.
 
 Exit codes: 0 if every invariant held, 1 if an invariant was violated, 2 for invalid arguments.
-
-A *canary* is a known bug that is planted on purpose, to show that the checkers detect it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """`coterie sim shrink`: saves the smallest plan that still violates the same invariant.
 
 Exit codes: 0 if the plan was saved, 1 if the plan violates no invariant, 2 for invalid arguments.
-
-A *canary* is a known bug that is planted on purpose, to show that the checkers detect it.
 """
 
 from __future__ import annotations

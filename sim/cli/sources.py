@@ -1,7 +1,4 @@
-"""Shared arguments that select a run by seed or by plan file.
-
-A *canary* is a known bug that is planted on purpose, to show that the checkers detect it.
-"""
+"""Shared arguments that select a run by seed or by plan file."""
 
 from __future__ import annotations
 

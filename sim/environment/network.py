@@ -1,4 +1,4 @@
-"""The simulated network: the links between hosts, and the *cuts* that block some of them.
+"""The simulated network: the links between hosts, and the cuts that block some of them.
 
 Hosts are identified by index. `link.py` decides the outcome of each datagram, and `partitions.py`
 decides which directions a cut blocks. A link is created only when faults can affect its datagrams,

@@ -8,14 +8,17 @@ remaining invariants on demand, from the current state of the nodes.
 To add an invariant, add a `Rule` to `catalog`, a checker, and a test that provokes a violation. A
 checker may accept a violation only under an exception in `docs/reference/guarantees/`. It then
 counts an `Exemption`, or cites the ID of the exception, such as DATA-1, where it skips the check.
+`report.exempt(exemption, when=condition)` counts the exemption if the condition holds, and returns
+the condition. A predicate that grants an exception also counts it, so that a sweep shows how often
+each exception was needed.
 
-The checkers share these terms:
+Times are in nanoseconds. `now`, `host.clocks.elapsed` and the fields that end in `_at` are the true
+time since the start of the run, whereas `clock` is the monotonic clock of a process.
+`host.clocks.error` is a host's wall clock minus the true time.
 
-* A *process* is one boot of a host, from its start to its exit.
-* A *step* is the handling of one datagram, timer or API call by a process.
-* `now` is the simulator's true time and `clock` is the monotonic clock of a process. Both are in
-  nanoseconds.
-* The *core* is the set of members that is healed at the end of a plan and must then converge.
+* *Process step*: the handling of one datagram, timer or API call by a process.
+* *Receipt*: the proof that a member has a client's call, because its causal context has the call's
+  updates. This is the acknowledgement that `sync` waits for.
 """
 
 from __future__ import annotations

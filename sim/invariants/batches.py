@@ -6,8 +6,8 @@ must have seen them all. In addition, random plans transfer amounts between acco
 the balances that a reader sees must always add up to zero.
 
 The guarantees have two exceptions. A member may give up waiting for the cluster's data and become
-ready with a part of it. And a range sync, which copies the store one key range at a time, starts
-over only a limited number of times when new batches arrive.
+ready with a part of it. And a range sync starts over only a limited number of times when new
+batches arrive.
 """
 
 from __future__ import annotations

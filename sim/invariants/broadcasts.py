@@ -121,7 +121,7 @@ class BroadcastsChecker:
         self._sent.setdefault(process_id(host), {})[number] = event
 
     def on_member_joined(self, host: Host, name: str, member_id: str, now: int) -> None:
-        """Record the running processes that `host` has replaced with another holder of `name`."""
+        """Record the running processes that `host` has replaced with a new member `name`."""
         for other in self._hosts:
             if other.peer is not None and other.member == name and other.peer.id != member_id:
                 self._displaced_at[process_id(host), process_id(other)] = now

@@ -2,20 +2,6 @@
 
 This module is an index of `docs/reference/guarantees/`, which explains each promise and each
 exception. The string values are part of released formats, so only the constants' names may change.
-
-The descriptions use these terms:
-
-* A *claim* is an entry of a member table, and an *epoch* identifies one run of a member.
-* A *dot* is the ID of one update. A *batch* is a group of updates that readers see atomically.
-* A *range sync* compares all keys by hashes, when a peer's log cannot supply the missing updates.
-* The *horizon* limits how long the cluster waits for an absent member, and `horizon_events` limits
-  how many tombstones it keeps for that member.
-* A *lane* is the exclusive right to write one subtotal of every counter.
-* *Rights* are the amount by which a process may decrement a bounded counter. An *heir* inherits
-  the rights of a process that has exited.
-* A *holder* of a shard stores a replica of it. The *executor* of a sharded write applies the write
-  and replicates it.
-* A *directory* is a member's data directory.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Records when the time of a process was wrong, and by how much.
 
-A process has two sources of time: its wall clock, and the clock of another member, which it
-*follows* while the cluster outvotes its own. Either can be wrong. All values are in nanoseconds.
+A process has two sources of time: its wall clock, and the clock of another member, which it follows
+while the cluster outvotes its own. Either can be wrong.
 """
 
 from __future__ import annotations

@@ -1,16 +1,13 @@
 """Records when so many clocks were wrong that the correct clocks could not outvote them.
 
-Each member compares the clocks of its *voters*: itself and the members that it expects. The checks
-ask three questions about that vote:
+Each member compares its own clock with those of the members that it expects. The checks ask three
+questions about that vote:
 
 * Were half of the clocks wrong at the same moment? Two clocks that were wrong one after the other
   do not add up here.
 * May wrong clocks have had the majority? A member keeps using a reading of a remote clock for up to
   `TRUSTED_AFTER_NS`, so every clock that was wrong within that period counts.
 * May the vote of one particular process have been tied? The same clocks count as for the majority.
-
-Times are nanoseconds since the start of the run. `clocks.error` is a host's wall clock minus the
-true time.
 """
 
 from __future__ import annotations
@@ -80,7 +77,8 @@ class ClockVotes:
         """
         # A peer stores a remote clock as an offset from its own uptime. A correct clock would have
         # this offset.
-        true_offset = host.clocks.wall() - host.clocks.error - peer.components.clock._uptime()
+        true_time = host.clocks.wall() - host.clocks.error
+        true_offset = true_time - peer.components.clock._uptime()
         voters = _voters(peer)
         wrong = 0
         for other in (self._hosts[index] for index in self.wrong_at):

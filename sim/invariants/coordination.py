@@ -2,8 +2,7 @@
 
 The checker knows which process added each presence entry, which terms were issued, and which
 members are candidates. Members may legitimately disagree while faults persist, so most properties
-are checked only at the end of a plan, by the `describe_divergence` methods. Their argument `core`
-names the hosts that were healed, and must therefore converge.
+are checked only at the end of a plan, by the `describe_divergence` methods.
 
 Each service registration gets a unique number, which is stored as the port of its record. This lets
 the checker trace any record back to the node that registered it. Hits admitted by a rate limit are

@@ -10,22 +10,12 @@ For example, A puts `x`, and B sees that put and removes `x`. A replica whose co
 update must store the put, or a write was lost. A replica whose context has both updates must not
 store it, or a write was resurrected.
 
-A *write* is the tuple (timestamp, replica, counter, payload), and its *dot* is (replica, counter).
-A *leaf*, of the type `Entry`, holds the concurrent writes of one key, winner first.
-
 Three mechanisms let a correct store differ from the model:
 
 * A write with a TTL disappears without an update.
 * A map delete writes a tombstone, which is garbage-collected once all members have seen it.
-* A *range sync* copies leaves from another member, one key range at a time, and extends the causal
-  context only at the end. Meanwhile, a key can have an *extra context* of further updates.
-
-`report.exempt(exemption, when=condition)` counts a use of a documented exception, such as DATA-1 in
-`docs/reference/guarantees/`, and returns the condition. A *step* is the handling of one datagram,
-timer or API call. An `Origin` has the process, the time and the dot of an update.
-
-A range sync that resolves differing digests is called a *repair*. The member that supplies the
-leaves is its *partner* or *server*. `a.beyond(b)` yields the dots of context `a` that `b` lacks.
+* A range sync copies leaves one key range at a time, and extends the causal context only at the
+  end. Meanwhile, a key can have an extra context.
 """
 
 from __future__ import annotations
@@ -440,10 +430,7 @@ class DataChecker:
         )
 
     def _differ_in_losers(self, store: Store, key: bytes, entry: Entry, other: Entry) -> bool:
-        """Return whether two leaves have the same winner, and differ only in deleted puts.
-
-        A *loser* is a concurrent write that a leaf stores behind its winner.
-        """
+        """Return whether two leaves have the same winner, and differ only in deleted puts."""
         shared = {*dots_of(entry)} & {*dots_of(other)}
         losers = [write for write in (*entry, *other) if dot_of(write) not in shared]
         if not (entry and other and losers and values_equal(entry[0], other[0])):

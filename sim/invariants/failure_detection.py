@@ -18,8 +18,7 @@ The checks depend on these fields of `Timing`:
 Zero disables each of the last three.
 
 With `Timing.coordinated`, members share one probe order, so that each member is probed about once
-per interval. A *claim* is an entry of a member table, and its *epoch* grows with each restart of
-the member. A host with a nonzero `service_time_ns` has a slow CPU.
+per interval. A host with a nonzero `service_time_ns` has a slow CPU.
 """
 
 from __future__ import annotations

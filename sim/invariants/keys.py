@@ -1,7 +1,6 @@
 """Checks that keyrings converge, and that expelled members stay out.
 
-A keyring lists the cluster's valid secrets, its members and its expulsions. Unlike an operator, the
-checker can see which secrets an expelled process holds.
+Unlike an operator, the checker can see which secrets an expelled process holds.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Checks that each counter lane has one writer at a time.
 
-A counter is the sum of its *parts*, each of which stores running totals. A *lane* is the exclusive
-right to write one part in every counter, and passes from process to process. If two processes both
+A lane passes from process to process, and its parts store running totals. If two processes both
 raised a total from 5 to 6, one increment would be lost. Three rules prevent this:
 
 1. Only the owner of a lane changes or removes its parts. Other members may reset a part, and may
@@ -9,10 +8,10 @@ raised a total from 5 to 6, one increment would be lost. Three rules prevent thi
 2. The owner has seen all earlier increments in the lane.
 3. The key of a completely reset part is never used again.
 
-A *reset* records a part's current totals, so that only later increments count. A completely reset
-part remains as a tombstone, which is *stable* once all members have it. *Erasure* removes every
-trace of a counter, and *archiving* frees the tombstones of a lane that has lost its owner. Both
-keep the removed totals in an internal map, in case the owner returns with a later version.
+A reset records a part's current totals, so that only later increments count. A completely reset
+part remains as a tombstone. An erasure removes such tombstones, and so does the cleanup of a lane
+that has lost its owner. Both keep the removed totals in the archive, in case the owner returns with
+a later version.
 
 Breaking a rule changes the value of a counter only in rare histories. This checker detects the
 first write that breaks a rule, so random simulations find the bug much sooner.

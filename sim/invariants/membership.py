@@ -8,14 +8,8 @@ Only a member itself may change its address or tags or announce its leave, and a
 come from the accuser that it names. The checker therefore also compares every table with the
 records that each process really had, and verifies the signature of every accusation.
 
-A *claim* is one entry of a member table. Its *epoch* grows with each restart of the member, and its
-*incarnation* whenever the member refutes a suspicion or changes its record.
-Its *key* is the member's public identity key. Two processes with different keys can compete for one
-name, in which case a process may rename itself. A *clone* is a process that has started from a copy
-of another member's disk. `host.name` is fixed, whereas `host.member` is the member's current name.
-
-A failed or departed member is eventually *reaped*: it is removed from the table, and a *tombstone*
-keeps its last claim. A *step* is the handling of one datagram, timer or API call.
+Two processes with different identity keys can compete for one name, in which case a process may
+rename itself. `host.name` is fixed, whereas `host.member` is the member's current name.
 """
 
 from __future__ import annotations
@@ -191,8 +185,8 @@ class MembersChecker:
             return
         if (previous.key, previous.name) != (me.key, me.name):
             # A clone or a renamed member gives its name up. While it held the name, its own claim
-            # had replaced any claim about another holder. It may now learn of that holder with a
-            # lower epoch, which must not be reported as a step backward.
+            # had replaced any claim about another member of that name. It may now learn of that
+            # member with a lower epoch, which must not be reported as a step backward.
             observer.beliefs.pop(previous.name, None)
         if _precedence(me) < _precedence(previous):
             detail = f"{host.name} announced {_precedence(me)} after {_precedence(previous)}"
@@ -238,7 +232,7 @@ class MembersChecker:
             return
         own_claims = (other.components.membership.me for other in current_peers(self._hosts))
         if old.key != new.key and any(c.key == old.key and c.name != new.name for c in own_claims):
-            return  # The previous holder of the name was renamed.
+            return  # The previous member of this name was renamed.
         is_revival = new.state.running and not old.state.running
         rule = Rule.NO_REVIVAL if is_revival else Rule.CLAIM_PRECEDENCE
         detail = f"{new.name} went from {_precedence(old)} back to {_precedence(new)}"

@@ -1,10 +1,5 @@
 """What the checkers remember about each process of a run, also after its exit.
 
-Times that end in `_at` are nanoseconds since the start of the run. A member *lists* another if it
-has it in its member table, and *follows* the clock of another while its own is outvoted. An *epoch*
-identifies one start of a member. A member's *rights* are the amounts by which it may decrement
-bounded counters.
-
 The checkers read these records to decide whether a fault excuses a lost or late write. `Exemptions`
 updates the fields as the run proceeds, with two exceptions: `WrongClocks` writes the clock fields,
 and `Oracle` sets `is_cut_off`.

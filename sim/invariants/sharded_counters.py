@@ -6,8 +6,8 @@ therefore show how often each increment has been applied.
 For example, three increments add 1, 4 and 16. The total 17 is 101 in base four, so the second
 increment is missing. The total 25 is 121, so the second increment was applied twice.
 
-One replica of a key, its *executor*, applies the increments in order. After a membership change or
-a timeout, a key can briefly have two executors, which may overwrite each other's increments.
+The executor of a key applies its increments in order. After a membership change or a timeout, a key
+can briefly have two executors, which may overwrite each other's increments.
 """
 
 from __future__ import annotations

@@ -1,17 +1,12 @@
 """Decides how far wrong clocks may have moved timestamps and expiry times.
 
-Members compare their clocks, and a member that is outvoted *follows* the clock of another. Entries
+Members compare their clocks, and a member that is outvoted follows the clock of another. Entries
 can expire at the wrong time until then, or if the wrong clocks win the vote. These are documented
-exceptions to the guarantees. A predicate that grants one also counts it in the report:
-`report.exempt(exemption, when=condition)` returns the condition.
+exceptions to the guarantees.
 
 `ClockVotes` keeps the latest time at which each host's clock was wrong (`wrong_at`), and at which
 half or most of the clocks in a member's vote were wrong. `ClockErrors` keeps the size of the
-errors. An `Origin` has the process and the time of a write.
-
-Times are in nanoseconds since the start of the run, except for readings of a wall clock.
-`clocks.error` is a host's wall clock minus the true time, and `clocks.elapsed` is the true time
-since the start of the run.
+errors.
 """
 
 from __future__ import annotations

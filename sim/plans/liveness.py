@@ -1,7 +1,7 @@
 """The liveness check: once a majority of the nodes is healed, those nodes must converge.
 
-At the end of a plan with `settle`, the seed selects a *core*, which is either a majority or all of
-the nodes, minus any expelled nodes. With `heal_all`, all nodes are selected whatever the seed. The
+At the end of a plan with `settle`, the seed selects as the core either a majority or all of the
+nodes, minus any expelled nodes. With `heal_all`, all nodes are selected whatever the seed. The
 links, disks, clocks and processes of the core are healed. The remaining nodes are cut off
 permanently, and applications stop writing. The core then has `settle` seconds to become ready and
 to agree on membership, secrets and data. Otherwise, the violation lists the remaining differences.
@@ -12,13 +12,8 @@ Some documented states need an operator, such as a node that is configured with 
 the core does not converge, `settle` applies each such remedy and waits again. A converged core must
 then send little traffic, show the expected values, and hold the rights of its bounded counters.
 
-A *node* name, such as "n1", identifies a host. Its *member* name differs after a rename. A
-*keyring* lists the valid secrets and the members; of two concurrent keyrings, the higher `order`
-wins.
-
-The *rights* of a bounded counter are the amount that a process may still subtract. They pass to an
-*heir* when the process exits. A *beacon* is an empty datagram that tells a restarted seed that its
-cluster still exists.
+The name of a node, such as "n1", identifies a host. It differs from the name of the host's member
+after a rename.
 """
 
 from __future__ import annotations
@@ -206,7 +201,7 @@ def wait_for_clock_readings(sim: Simulation, core: Collection[str], seconds: flo
 
 
 def is_waiting_for_lost_data(sim: Simulation, core: Collection[str]) -> bool:
-    """Return whether only the timeout for an unreachable holder can make `core` ready (DATA-10)."""
+    """Return whether only the timeout for an absent data source can make `core` ready (DATA-10)."""
     peers = _peers(sim, core).values()
     if any(peer.components.shared.readiness.ready for peer in peers):
         return False

@@ -1,4 +1,4 @@
-"""The plan, which describes a run as data: its nodes, faults, steps and seed.
+"""The `Plan` class, and its conversion from and to plain data.
 
 A plan can be written by hand as a TOML scenario or generated from a seed (`sim/search/swarm.py`).
 Plans can be saved, replayed and minimized (`sim/search/shrink.py`). Together with the version of

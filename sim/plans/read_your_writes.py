@@ -3,10 +3,9 @@
 The check compares the values that an application reads before and after a step. It does not rely on
 the replica's updates, so it also catches cases where the updates themselves are wrong.
 
-For a bounded counter, the check reads the node's *rights*: the amount that the node may still
-subtract. If two processes inherit the rights of the same stopped process, only one keeps them. The
-other process has a *debt* if it has already spent them, and its rights then read as 0 until
-increments have repaid the debt.
+For a bounded counter, the check reads the node's rights. If two processes inherit the rights of the
+same stopped process, only one keeps them. If the other process has already spent them, its rights
+read as 0 until its increments have made up for the spent amount.
 """
 
 from __future__ import annotations

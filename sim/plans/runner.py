@@ -1,8 +1,8 @@
 """Executes a plan.
 
 A run starts the nodes, and performs the plan's steps. If the plan has a `settle` time, the runner
-then heals a majority of the nodes, the *core*, and checks its convergence and its throughput.
-The expectations with `at = "end"` are checked once the core has converged.
+then heals the core, and checks its convergence and its throughput. The expectations with
+`at = "end"` are checked once the core has converged.
 """
 
 from __future__ import annotations
@@ -88,6 +88,7 @@ def run_plan(
         name: value for name, value in plan.thresholds.items() if name not in CAPACITIES
     }
     try:
+        # Thresholds are patched module constants. The throughput check needs the real capacities.
         with (
             lowered_thresholds(other_thresholds),
             ExitStack() as capacity_patches,

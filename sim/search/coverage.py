@@ -1,9 +1,8 @@
-"""Coverage marks: the situations that a sweep must reach for its result to be meaningful.
+"""The coverage marks that a sweep must reach for its result to be meaningful.
 
-A mark is a named situation with a count. Most marks are counted during the run: every action that
-took effect, and every datagram, disk or process fault. The marks defined here are derived from the
-members' events, because the consequence of a fault is better evidence of coverage than the fault
-itself.
+Most marks are counted during the run: every action that took effect, and every datagram, disk or
+process fault. The marks defined here are derived from the members' events, because the consequence
+of a fault is better evidence of coverage than the fault itself.
 
 The strings are keys in the JSON output of released versions, so their wording cannot change.
 """

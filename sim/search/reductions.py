@@ -1,9 +1,5 @@
 """Generators of the simpler plans that the shrinker tries.
 
-A *plan* describes a simulated run as data: the nodes "n0", "n1" and so on, the network-wide
-`faults`, and timed *steps*. A step performs the action named in `do` at the virtual time `at`.
-After the plan's `seconds`, some nodes are healed, and must converge within `settle` seconds.
-
 Each function takes a plan and yields valid candidates, smallest first. The caller checks whether a
 candidate still fails.
 """

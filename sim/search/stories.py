@@ -6,9 +6,6 @@ faults almost never line up this way. A story randomizes each phase but keeps th
 
 A step that cannot take effect is skipped, so a story may restart a node that never stopped. `sever`
 and `cut` block links until `mend`, and `link` without faults restores a link.
-
-The *rights* of a bounded counter are the amount that a process may still subtract; they pass to an
-*heir* when the process exits.
 """
 
 from __future__ import annotations
@@ -286,9 +283,8 @@ def full_shutdown(random: Random, names: Sequence[str]) -> list[Step]:
 def rollback(random: Random, names: Sequence[str]) -> list[Step]:
     """Generate a full shutdown, after which the last member runs twice from the same state.
 
-    A *lane* is the exclusive right to write one part of every counter. The last member to stop
-    keeps all lanes on its disk, so both of its processes try to claim them. The other members, as
-    *acceptors*, must grant each lane only once.
+    The last member to stop keeps all counter lanes on its disk, so both of its processes try to
+    acquire them. The other members, as acceptors, must grant each lane only once.
     """
     story = Story(random, names, ["counter"])
     order = story.shuffled()

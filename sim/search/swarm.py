@@ -1,8 +1,9 @@
 """Generates the complete plan of a run from a seed, using swarm testing.
 
 A bug often requires one fault and the absence of another: a cluster in which everything fails
-constantly never reaches a bug that develops slowly. Each plan therefore picks a *stratum* that
-selects its fault classes: none, all, one, or each with a randomly chosen probability. Each class
+constantly never reaches a bug that develops slowly. Each plan therefore selects its fault classes
+in one of four ways, as in stratified sampling: none, all, one, or each with a randomly chosen
+probability. Even "all" includes the rare and the data-losing classes only by chance. Each class
 then picks a log-uniform intensity. Every plan includes writes, because a fault tests little unless
 data is in flight.
 
@@ -11,8 +12,6 @@ within a class, does not affect the rest. The classes are defined in `fault_clas
 the streams, such as "speech", only seed them, and renaming one would change the plans.
 
 Reference: Groce et al.: Swarm Testing (2012).
-
-The stratum with all classes still includes the rare and the data-losing classes only by chance.
 """
 
 from __future__ import annotations

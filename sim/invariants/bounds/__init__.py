@@ -3,7 +3,9 @@
 The collections are private to their components. They are listed here, by area, so that a leak fails
 a simulated run, instead of going unnoticed until a real host runs out of memory.
 
-The limits are imported by name, so they keep their defaults when a plan lowers a threshold.
+Each row has a label, the current size and the limit. A limit is either a cap that the component
+enforces, or a count in `Scale` from which the collection derives. The limits are imported by name,
+so they keep their defaults when a plan lowers a threshold.
 """
 
 from __future__ import annotations

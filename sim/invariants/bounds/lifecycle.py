@@ -1,9 +1,4 @@
-"""Size limits for joining, becoming ready and leaving.
-
-Each row has a label, the current size and the limit. A limit is either a cap that the component
-enforces, or a count from which the collection derives. `scale` counts the member names ever used,
-and the keys, logged updates and replicas (writing processes) of the store.
-"""
+"""Size limits for joining, becoming ready and leaving."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Size limits for broadcast events and queries.
-
-Each row has a label, the current size and the limit. A limit is either a cap that the component
-enforces, or a count from which the collection derives. `scale` counts the member names ever used.
-"""
+"""Size limits for broadcast events and queries."""
 
 from __future__ import annotations
 

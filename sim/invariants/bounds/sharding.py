@@ -1,12 +1,4 @@
-"""Size limits for sharded maps, with which the simulator detects collections that leak.
-
-Each row has a label, the current size and the limit. A limit is either a cap that the component
-enforces, or a count from which the collection derives. `scale` counts the member names ever used,
-and the keys, logged updates and replicas (writing processes) of the store.
-
-The entries of sharded maps are hashed into `SHARDS` *shards*. Each shard is assigned to a few
-members, its *holders*. In the labels, a *replica* is one member's copy of a shard.
-"""
+"""Size limits for sharded maps."""
 
 from __future__ import annotations
 
@@ -34,7 +26,7 @@ def _placement(peer: Peer, scale: Scale) -> Iterator[Size]:
     """Measure the assignment of shards to members.
 
     It has one entry per shard or per member. Members announce their shards in the store, where the
-    announcements can outlive them. A stopped member's shards are *orphaned* if no other member is
+    announcements can outlive them. A stopped member's shards are orphaned if no other member is
     known to have them.
     """
     departures = peer.rebalancer._departures
@@ -57,7 +49,7 @@ def _expiry(peer: Peer) -> Iterator[Size]:
     """Measure the removal of expired entries and tombstones.
 
     The work is tracked per shard, and per remembered step of the local clock. A write is
-    *untrusted* if it precedes the last start or host sleep, because the clock may have been set.
+    untrusted if it precedes the last start or host sleep, because the clock may have been set.
     """
     expiry = peer.rebalancer.expiry
     yield "shards with garbage", len(expiry.garbage), SHARDS
@@ -70,7 +62,7 @@ def _replicas(peer: Peer, scale: Scale) -> Iterator[Size]:
     """Measure the local copies of shards.
 
     A member has at most one copy of each shard, which can move to or from each other member. A
-    shard is *unsettled* if the next round of rebalancing must examine it.
+    shard is unsettled if the next round of rebalancing must examine it.
     """
     rebalancer = peer.rebalancer
     replicas = rebalancer.replicas
@@ -86,8 +78,8 @@ def _writes(peer: Peer) -> Iterator[Size]:
     """Measure the execution of writes.
 
     The application sets the rate, so unfinished writes have caps, as does the history that detects
-    a retried atomic operation. A *lagging* replica has yet to store an acknowledged write. The
-    value of a write that a newer write has superseded is *parked* for the caller's retry.
+    a retried atomic operation. A lagging replica has yet to store an acknowledged write. The
+    value of a write that a newer write has superseded is kept for the caller's retry.
     """
     executor = peer.shard_coordinator._executor
     yield "shards with local writes", len(peer.shard_coordinator.reader.own_writes), SHARDS

@@ -2,12 +2,8 @@
 
 1. When the write is acknowledged, it must have the required number of replicas. From then on, it
    may be lost only if as many members fail (`durability`).
-2. Once all members have been connected for `MAX_PROPAGATION_NS` after the acknowledgement, the
-   write has *propagated*, and no read may return an older value (`reads`).
-3. At the end of a run, the healed hosts must agree on it (`convergence`).
-
-Each put stores its unique number as its value. Replicas identify a write by its *dot*. A replica is
-*complete* once it has caught up with the shard's previous holders. A set of shards is a bit mask.
+2. Once the write has propagated, no read may return an older value (`reads`).
+3. At the end of a run, the core must agree on it (`convergence`).
 """
 
 from __future__ import annotations

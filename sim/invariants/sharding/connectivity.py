@@ -1,7 +1,6 @@
 """Decides whether members are connected well enough for the guarantees of sharded maps to apply.
 
-A *claim* is an entry of a member table, and a member *lists* another if it has a claim about it. A
-host with a nonzero `service_time_ns` has a slow CPU.
+A host with a nonzero `service_time_ns` has a slow CPU.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""Checks that the replicas of sharded maps agree at the end of a run, and have the latest writes.
-
-The *core* is the set of hosts whose faults were healed. A replica is *complete* once it has caught
-up with the shard's previous holders. A set of shards is a bit mask. Each put stores its unique
-number as its value, and is *propagated* once it has had time to reach all replicas.
-"""
+"""Checks that shard replicas agree at the end of a run, and have the latest writes."""
 
 from __future__ import annotations
 

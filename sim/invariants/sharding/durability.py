@@ -8,8 +8,7 @@ The rule compares two numbers: a write may be lost only if `failures >= copies`.
 * `copies` is the number of replicas that a write had when it was acknowledged. It falls when the
   cluster shrinks: if two of three members leave gracefully, one crash may lose the write.
 
-A *participant* is a member that stores shards. A replica has received a write if the write's ID,
-its `dot`, is in `replica.seen`. To find a write, the checker searches every member and every disk.
+To find a write, the checker searches every member and every disk.
 
 `_copies` follows a write through three stages. When the write starts, it is the number of replicas
 that the writer needs. At the acknowledgement, it becomes the number that the checker finds, up to
@@ -17,7 +16,7 @@ the replication factor. After a leave or an exit, `_limit_copies` lowers it to w
 members can store, plus the failures so far.
 
 A host has a `peer` while its process runs or is leaving, and `host.running` excludes a leave.
-`rebalancer.placement` is one member's view of which participants should store each shard.
+`rebalancer.placement` is one member's view of which members should store each shard.
 """
 
 from __future__ import annotations

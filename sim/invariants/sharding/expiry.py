@@ -1,9 +1,7 @@
 """Decides whether a sharded write with a TTL may have expired, or must have expired.
 
-The *executor* of a write is the replica that assigns its expiry time, so the answer depends on
-clocks. `slack` is the tolerance for their drift, and `elapsed` is the true time.
-
-A predicate that accepts a documented exception also counts it in the report.
+The executor of a write assigns its expiry time, so the answer depends on clocks. `slack` is the
+tolerance for their drift.
 """
 
 from __future__ import annotations

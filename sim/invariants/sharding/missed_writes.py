@@ -1,12 +1,7 @@
 """Decides whether a member may miss a sharded write that still exists on another member.
 
-A new replica of a shard normally waits for the shard's previous *holders* before it answers reads.
-It cannot wait for a holder that it does not know, and it may give up on one that is gone.
-A predicate that accepts a documented exception also counts it in the report.
-
-A replica has received a write if the write's ID, its `dot`, is in `replica.seen`. A *participant*
-is a member that stores shards. A member's `key` distinguishes it from others of the same name, and
-an *epoch* identifies one of its starts.
+A new replica of a shard normally waits for the shard's previous holders before it answers reads. It
+cannot wait for a holder that it does not know, and it may give up on one that is gone.
 """
 
 from __future__ import annotations

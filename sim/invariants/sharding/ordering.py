@@ -1,17 +1,10 @@
 """Decides whether a value of a sharded map is older than an acknowledged write.
 
 Real time alone does not order writes. Suppose that put A is acknowledged before put B starts. If
-the replica that executes B has A, then B *replaces* A for good. Otherwise both are kept, and the
-higher timestamp wins. A can then be visible because a clock was wrong, or because B has expired.
-If B is a delete, A can also return once the tombstone is purged: after the time `horizon`, or when
-a member stores `horizon_events` tombstones.
-
-Writes are numbered in the order in which they start, and a put stores its number as its value. A
-write is *propagated* once all members have been connected for so long after its acknowledgement
-that every read must reflect it. Its *holders* are the (host, peer) pairs that had it at the
-acknowledgement. A *participant* is a member that stores shards.
-
-A predicate that accepts a documented exception also counts it in the report.
+the replica that executes B has A, then B replaces A for good. Otherwise both are kept, and the
+higher timestamp wins. A can then be visible because a clock was wrong, or because B has expired. If
+B is a delete, A can also return once the tombstone is purged: after the time `horizon`, or when a
+member stores `horizon_events` tombstones.
 """
 
 from __future__ import annotations

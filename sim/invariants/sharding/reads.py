@@ -1,8 +1,7 @@
 """Checks that a read of a sharded map returns neither a stale value nor an expired one.
 
-A read must reflect every *propagated* write, which is one that has had time to reach all replicas.
-It must reflect the reader's own latest write sooner. Each put stores its unique number as its
-value, so the result identifies a write. The *holders* of a write had it at its acknowledgement.
+A read must reflect every propagated write, and the reader's own latest write even before that write
+has propagated.
 """
 
 from __future__ import annotations

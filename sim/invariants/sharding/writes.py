@@ -1,8 +1,4 @@
-"""The checkers' record of a write to a sharded map, and ways to find the write in a member.
-
-Each put stores its unique `number` as its value, so a value identifies its write. Replicas identify
-a write by its *dot*: the name of the replica that executed it, and a counter.
-"""
+"""The checkers' record of a write to a sharded map, and ways to find the write in a member."""
 
 from __future__ import annotations
 
