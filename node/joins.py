@@ -1,15 +1,7 @@
 """Finds the addresses through which a node joins its cluster, and sends join requests to them.
 
 The addresses come from the setting `join` (the seeds), from `Node.join`, and from the node's
-*siblings*. These are the other processes of its *local group*, which consists of the processes of
-one application on one host.
-
-Siblings listen on arbitrary ports, so they also serve two *well-known ports*, to which other hosts
-send their join requests. The *application port* is derived from the cluster's name. The *default
-port* is the same for all clusters, so another cluster may have bound it. If the setting `ports`
-confines the node to a range, the first port of that range replaces both.
-
-An *observer*, such as a script, replicates data, but unlike a *full member*, it takes no work.
+siblings. `local_group/well_known_port.py` explains which ports of other hosts a node tries.
 """
 
 from __future__ import annotations
@@ -77,12 +69,13 @@ class Joins:
     def start_peer(self, peer: gossip.Peer, addresses: Sequence[gossip.Address]) -> None:
         """Start the protocol, which sends the first join requests to `addresses`."""
         config, group = self._node.config, self._resources.group
-        # Whether no other member exists, or None if the peer has to find out.
-        alone = None
         if self.seeds.has_pending_names:
             alone = False
         elif group is not None and group.is_first:
             alone = True
+        else:
+            # The peer has to find out whether another member exists.
+            alone = None
         # A node with a fixed port may be the restarted seed of a cluster that will contact it.
         has_well_known_port = self._resources.well_known_ports is not None and not config.observer
         may_be_seed = bool(config.bind_address.port) or has_well_known_port

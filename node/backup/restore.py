@@ -5,12 +5,10 @@ nothing. It then merges the replicated values, rewrites the entries that `undele
 select, and does the same for the shards. `coterie.gossip.restore` makes the decisions.
 
 A backup also contains removals. If it comes from another cluster, these could delete entries that
-this cluster wrote. Such entries are *protected*: the restore is refused without `allow_removals`.
-A backup's *provenance* tells whether it comes from this cluster.
+this cluster wrote. The restore is then refused, unless `allow_removals` is set.
 
-The *store* holds the values that every member replicates. `StoreRestore` restores these values, and
-`ShardRestore` restores the sharded maps. The steps of `StoreRestore` are generators that yield
-after each slice of work.
+`StoreRestore` restores the replicated values, and `ShardRestore` restores the sharded maps. The
+steps of `StoreRestore` are generators that yield after each slice of work.
 """
 
 from __future__ import annotations

@@ -1,14 +1,11 @@
 """Reads the snapshots of all shards for a backup, a few at a time.
 
-The entries of sharded maps are divided into *shards*, and each shard has a *replica* on a few
-members. A replica is *complete* once it has caught up with the shard's other replicas.
-
-A *survey* first asks the members for the causal contexts of their complete replicas. A snapshot is
-finished once it covers these contexts. Replicas almost always match, so one of them is fetched, but
-a write that only one replica has received is included too.
+`SnapshotReader.survey` first asks the members for the causal contexts of their complete shard
+replicas. A snapshot is finished once it covers these contexts. Replicas almost always match, so one
+of them is fetched, but a write that only one replica has received is included too.
 
 A member that is not ready, because it is still joining or catching up, cannot tell which shards
-should exist. Its backup is *partial*: it has the local replicas, even incomplete ones, and the
+should exist. It makes a partial backup, which has the local replicas, even incomplete ones, and the
 complete replicas that respond.
 """
 

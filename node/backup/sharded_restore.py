@@ -1,15 +1,12 @@
 """Merges the snapshots of a backup into the replicas of their shards, a few at a time.
 
-For each shard, the saved snapshot is compared with the live data. The resulting *plan* has the
-state to merge, and the entries that `undelete` or `overwrite` must write again. The state is sent
-to the shard's replicas until enough of them have saved it, and the writes follow.
+For each shard, `ShardPlanner` compares the saved snapshot with the live data. It returns the state
+to merge, and the entries that `undelete` or `overwrite` must write again. The state is sent to the
+shard's replicas until enough of them have saved it, and the writes follow.
 
-The *holders* of a shard are the members that are assigned to store it. A replica is *complete* once
-it has received the shard's existing data, and only then does it serve reads.
-
-A key in a shard starts with a *prefix*, the hash of its map's name. The names themselves are
-*registered* in the replicated store (`shard_names`). Release 0.3.0 registered no names, so a backup
-can contain unnamed maps.
+A key in a shard starts with the hash of its map's name. The names themselves are registered in the
+replicated store (`shard_names`). Release 0.3.0 registered no names, so a backup can contain unnamed
+maps.
 """
 
 from __future__ import annotations

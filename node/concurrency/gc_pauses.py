@@ -1,8 +1,9 @@
 """Keeps the pauses of Python's garbage collector short, in a process that only runs a node.
 
 A full collection visits every stored key while it holds the GIL, which takes about 100 ms for
-200,000 entries. The data has no cycles, so reference counting frees it anyway. The survivors of a
-full collection are therefore *frozen*, and the next collections only visit newer objects.
+200,000 entries. The data has no cycles, so reference counting frees it anyway. `gc.freeze`
+therefore sets the survivors of a full collection aside, and the next collections only visit newer
+objects.
 """
 
 from __future__ import annotations

@@ -99,8 +99,8 @@ register_at_fork(after_in_child=_switch_interval.reset_after_fork)
 class StarvationGuard:
     """Measures how long a thread with work waits, and shortens the interval if it falls behind.
 
-    The thread reports when it works and sleeps. In each measurement, or *window*, its waiting time
-    is the time during which it had work, minus the CPU time that it used.
+    The thread reports when it works and sleeps. In each window of time, it has waited for as long
+    as it had work, minus the CPU time that it used.
 
     Only that thread may call the methods, except for `on_starved`. A closed guard has no effect.
     """

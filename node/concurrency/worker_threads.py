@@ -52,9 +52,9 @@ async def run_in_thread_or_inline(function: Callable[..., T], *args: Any, **opti
 
 
 class _ResultWaiter(WorkerWatchdog):
-    """Resumes the calling task in the first turn of the loop after a worker thread has finished.
+    """Resumes the calling task in the first iteration of the loop after a worker has finished.
 
-    `run_sync_soon` alone takes a second turn, and each turn includes a step of a busy application.
+    `run_sync_soon` alone takes two iterations, and each includes a step of a busy application.
     """
 
     def __init__(self) -> None:

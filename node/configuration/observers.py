@@ -1,12 +1,8 @@
 """The settings and errors of a node that runs as an observer.
 
-An *observer* is a member that reads and writes data, but on which no other member depends, such as
-a script or a shell. Every other member is a *full member*. The observer's *service* is the
-application whose workers are the full members.
-
-An observer often has the same settings as its service, but does not use the service's data
-directory. Until it reaches a full member, it therefore has none of the service's data, and cannot
-tell that an entry does not exist.
+An observer, such as a script or a shell, often has the same settings as a running service, but does
+not use the service's data directory. Until it reaches a full member, it therefore has none of the
+service's data, and cannot tell that an entry does not exist.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """Follows changes to a node's `secret_file`.
 
-The *configured secret* is the content of that file, with which the node's next start will join the
-cluster. The *keyring* is the replicated list of the secrets that the cluster accepts. A change to
-the file never changes the keyring, so the node warns if the keyring lacks the new secret.
+The node's next start will join the cluster with the secret in that file. A change to the file never
+changes the keyring, so the node warns if the keyring lacks the new secret.
 
-The node tracks the configured secret because `Node.keys.list` reports it, and `Node.keys.remove`
+The node keeps track of that secret because `Node.keys.list` reports it, and `Node.keys.remove`
 protects it from removal.
 """
 

@@ -1,13 +1,9 @@
 """Captures the state of a large `ormap` for a watch event, without copying the map.
 
 An event carries the whole value of the map. Building that value under the node's lock would delay
-every writer in proportion to the size of the map. A mirror instead keeps a copy of the map's parts
+every writer in proportion to the size of the map. A mirror instead keeps a copy of the map's leaves
 and an append-only log of the changes since, so a state is just a position in that log. The
 subscriber assembles the value outside the lock, and only if it reads the value.
-
-The store keeps a nested map as flat *leaves*, such as one element of a set. The key of a leaf
-encodes the path of names and types that leads to it, so all keys of a map share a prefix, which is
-called the map's *section*.
 """
 
 from __future__ import annotations

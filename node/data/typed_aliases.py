@@ -8,14 +8,13 @@ For example, take a model with the fields `id = Field(alias="key")` and `key = F
 is stored as `{"id": 1, "key": 2}`, from which pydantic would read `id=2`. Always ignoring aliases
 would not work either, because another writer may store `{"key": 1, "k": 2}` for the same value.
 
-The traversal follows pydantic's core schema, a tree of dictionaries. A *record* is a model, a
-dataclass or a `TypedDict`. A *path* is a list of keys at which pydantic looks for a field's value:
-first the field's aliases, and then its name.
+The traversal follows pydantic's core schema, a tree of dictionaries. For each field of a record
+type, pydantic looks for the value at a list of paths: first the field's aliases, and then its name.
 
-A record is *stored by alias* if each field is under its `dumped_alias`, which is the field's
-serialization alias, or its name if it has no such alias. This has two possible causes. A writer can
-dump with `by_alias=True`, which also affects all nested records. Or the record's class can set
-`serialize_by_alias` (here `record.dumps_by_alias`), which affects only that record.
+Stored data may have each field under its `dumped_alias`, which is the field's serialization alias,
+or else its name. This has two possible causes. A writer can dump with `by_alias=True`, which also
+affects all nested records. Or the record's class can set `serialize_by_alias` (here
+`record.dumps_by_alias`), which affects only that record.
 """
 
 from __future__ import annotations
@@ -132,7 +131,7 @@ class AliasResolver:
         """Choose a path for each field of `record`, and put the value there under its name.
 
         A field normally takes the first path that has a value, as in pydantic. The field is
-        *ambiguous* if that value may belong to another field, and the key that the writer would
+        ambiguous if that value may belong to another field, and the key that the writer would
         have used has a value too. For the model in the module docstring:
 
         * In `{"id": 1, "key": 2}`, the field `id` has values at "key" and "id". The value at "key"

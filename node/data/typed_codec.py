@@ -5,8 +5,9 @@ is read back and compared with the original. Only if that fails does the codec t
 
 1. Another kind of dump: by alias, for a round trip, or with binary data left as `bytes`.
 2. A dump that tolerates default values of the wrong type.
-3. *Substitution*: an object of an undeclared class, such as a `UserRow` where the type says `User`,
-   is converted to the declared class first. The write is refused if that would lose a field.
+3. A dump after `typed_substitution.py` has converted each object of an undeclared class, such as a
+   `UserRow` where the type says `User`, to the declared class. The write is refused if that would
+   lose a field.
 
 A value that contains iterators gets no second attempt, because the first dump has consumed them.
 """

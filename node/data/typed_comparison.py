@@ -4,9 +4,8 @@
 compare by identity, by only some of its fields, or by private attributes.
 
 Throughout, `written` is the application's value, and `read` is the result of storing and loading
-it, which always has the declared types. A *record* is an object with named fields, such as a model
-or a dataclass, and a *leaf* is a value that is compared as a whole. The names `ours` and `a` refer
-to parts of `written`, and `theirs` and `b` to the corresponding parts of `read`.
+it, which always has the declared types. The names `ours` and `a` refer to parts of `written`, and
+`theirs` and `b` to the corresponding parts of `read`.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from coterie.node.data.typed_schema import SchemaFacts, origin_of
 
 ABSENT: Any = object()
 
-LEAVES = SCALARS | {date, time, timedelta, Decimal, UUID}
+ATOMS = SCALARS | {date, time, timedelta, Decimal, UUID}
 """Common types for which `==` proves that nothing was lost."""
 
 SEQUENCES = (list, tuple, deque)
@@ -60,7 +59,7 @@ class Comparison:
 
     def __init__(self, facts: SchemaFacts) -> None:
         self._facts = facts
-        self._leaves = LEAVES | {cls for cls in facts.classes if issubclass(cls, Enum)}
+        self._atoms = ATOMS | {cls for cls in facts.classes if issubclass(cls, Enum)}
         self._comparers: dict[type, Callable[[Any, Any], Differences]] = {}
 
     def differences(self, written: Any, read: Any) -> Differences:
@@ -72,7 +71,7 @@ class Comparison:
         if type(written) is cls:
             return compare(written, read)
         if cls in SCALARS:
-            return _compare_leaves(written, read)
+            return _compare_atoms(written, read)
         return self._compare_across_classes(written, read)
 
     def _compare_across_classes(self, written: Any, read: Any) -> Differences:
@@ -90,7 +89,7 @@ class Comparison:
         if isinstance(written, cls) and (dropped := fields_of(type(written)) - fields_of(cls)):
             lost = [Difference(f".{name}", written, ABSENT) for name in sorted(dropped)]
             return [*lost, *compare(written, read)]
-        retyped = _compare_leaves(written, read)
+        retyped = _compare_atoms(written, read)
         # A tuple that was written as a `Sequence`, for example, may also contain a wrong class.
         if isinstance(written, SEQUENCES) and isinstance(read, SEQUENCES):
             return [*retyped, *self._compare_sequences(written, read)]
@@ -164,10 +163,10 @@ class Comparison:
             return self._compare_mappings
         if issubclass(cls, SEQUENCES):
             return self._compare_sequences
-        return self._compare_sets if issubclass(cls, set | frozenset) else _compare_leaves
+        return self._compare_sets if issubclass(cls, set | frozenset) else _compare_atoms
 
-    # The loops below run for every write, so they handle equal leaves without a call. The chained
-    # test `type(a) is type(b) in LEAVES` means that both values have the same type from `LEAVES`.
+    # The loops below run for every write, so they handle equal atoms without a call. The chained
+    # test `type(a) is type(b) in ATOMS` means that both values have the same type from `ATOMS`.
 
     def _compare_models(self, names: list[str], written: Any, read: Any) -> Differences:
         found: list[Difference] = []
@@ -175,7 +174,7 @@ class Comparison:
         ours, theirs = written.__dict__, read.__dict__
         for name in names:
             a, b = ours.get(name, ABSENT), theirs.get(name, ABSENT)
-            if a is b or (type(a) is type(b) in LEAVES and a == b):
+            if a is b or (type(a) is type(b) in ATOMS and a == b):
                 continue
             if inner := self.differences(a, b):
                 found += _inside(f".{name}", inner)
@@ -193,7 +192,7 @@ class Comparison:
         found: list[Difference] = []
         for name in names:
             a, b = getattr(written, name, ABSENT), getattr(read, name, ABSENT)
-            if a is b or (type(a) is type(b) in LEAVES and a == b):
+            if a is b or (type(a) is type(b) in ATOMS and a == b):
                 continue
             if inner := self.differences(a, b):
                 found += _inside(f".{name}", inner)
@@ -203,7 +202,7 @@ class Comparison:
         found: list[Difference] = []
         for key, a in written.items():
             b = read.get(key, ABSENT)
-            if a is b or (type(a) is type(b) in LEAVES and a == b):
+            if a is b or (type(a) is type(b) in ATOMS and a == b):
                 continue
             if inner := self.differences(a, b):
                 found += _inside(f".{key}" if key in self._facts.field_names else ANY_ITEM, inner)
@@ -218,14 +217,14 @@ class Comparison:
             return ()
         found: list[Difference] = []
         for a, b in zip(written, read):  # noqa: B905  # The lengths are equal.
-            if a is b or (type(a) is type(b) in LEAVES and a == b):
+            if a is b or (type(a) is type(b) in ATOMS and a == b):
                 continue
             if inner := self.differences(a, b):
                 found += _inside(ANY_ITEM, inner)
         return found
 
     def _compare_sets(self, written: set[Any], read: set[Any]) -> Differences:
-        if written == read and self._leaves.issuperset(map(type, written)):
+        if written == read and self._atoms.issuperset(map(type, written)):
             return ()
         # To name the field that differs, each written element needs a partner among those read.
         # Equal elements are partners. The rest are paired in the order of their common fields.
@@ -293,7 +292,7 @@ def _are_same_instants(written: Sequence[Any], read: Sequence[Any]) -> bool:
         return False
 
 
-def _compare_leaves(written: Any, read: Any) -> Differences:
+def _compare_atoms(written: Any, read: Any) -> Differences:
     return () if _is_equal(written, read) else [Difference("", written, read)]
 
 

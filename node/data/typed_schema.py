@@ -61,9 +61,9 @@ class SchemaFacts:
     """What a type declares, at any depth."""
 
     def __init__(self, schema: Any) -> None:
-        self.definitions: dict[str, Schema] = {}
-        parts = [*self._walk(schema, into_records=True)]
-        self.definitions = {part["ref"]: part for part in parts if "ref" in part}
+        # The schema contains all its definitions, so this walk need not follow references.
+        parts = [*_walk(schema, {}, into_records=True)]
+        self.definitions: dict[str, Schema] = {part["ref"]: part for part in parts if "ref" in part}
         self.needs_json_mode = any(part["type"] in JSON_MODE_SCHEMAS for part in parts)
         self.has_bytes = any(part["type"] == "bytes" for part in parts)
         self.has_iterators = any(part["type"] == "generator" for part in parts)
@@ -73,7 +73,7 @@ class SchemaFacts:
         self.classes = _classes(parts)
         """The models, dataclasses, named tuples and enums."""
         self.unions = [
-            _classes([*self._walk(part["choices"], into_records=False)])
+            _classes([*_walk(part["choices"], self.definitions, into_records=False)])
             for part in parts
             if part["type"] in ("union", "tagged-union")
         ]
@@ -94,26 +94,8 @@ class SchemaFacts:
                 self._add_record(part)
         self.aliases -= self.field_names
 
-    def _walk(self, schema: Any, *, into_records: bool) -> Iterator[Schema]:
-        """Yield `schema` and the schemas that it contains or refers to."""
-        pending, seen = [schema], set()
-        while pending:
-            part = pending.pop()
-            if not isinstance(part, dict | list | tuple) or id(part) in seen:
-                continue
-            seen.add(id(part))
-            if not isinstance(part, dict):
-                pending += part
-            elif not isinstance(part.get("type"), str):
-                pending += part.values()
-            else:
-                yield part
-                if into_records or part["type"] not in ("model", "dataclass"):
-                    pending.append(self.definitions.get(part.get("schema_ref", "")))
-                    pending += (part[key] for key in part if key not in DATA_KEYS)
-
     def _add_record(self, record: Schema) -> None:
-        # Validators wrap the schema that has the fields.
+        # Validators wrap the schema that has the fields. A dataclass lists only their names itself.
         body = record
         while "fields" not in body or body["type"] == "dataclass":
             if "schema" not in body or record.get("root_model"):
@@ -164,6 +146,25 @@ def alias_paths(alias: Any) -> list[Path]:
     if isinstance(alias, str):
         return [[alias]]
     return [*alias] if isinstance(alias[0], list) else [alias]
+
+
+def _walk(schema: Any, definitions: dict[str, Schema], *, into_records: bool) -> Iterator[Schema]:
+    """Yield `schema` and the schemas that it contains, or refers to in `definitions`."""
+    pending, seen = [schema], set()
+    while pending:
+        part = pending.pop()
+        if not isinstance(part, dict | list | tuple) or id(part) in seen:
+            continue
+        seen.add(id(part))
+        if not isinstance(part, dict):
+            pending += part
+        elif not isinstance(part.get("type"), str):
+            pending += part.values()
+        else:
+            yield part
+            if into_records or part["type"] not in ("model", "dataclass"):
+                pending.append(definitions.get(part.get("schema_ref", "")))
+                pending += (part[key] for key in part if key not in DATA_KEYS)
 
 
 def _classes(parts: list[Schema]) -> tuple[type, ...]:

@@ -4,15 +4,10 @@ A `Watcher` starts with a snapshot. It then records which keys have changed sinc
 not how often, so a slow subscriber gets the latest value of each key. If more than `MAX_PENDING`
 keys have changed, the subscriber gets `Lagged` and a new `Snapshot` instead.
 
-The store keeps a value as *leaves*, such as the entries of a map. The key of each leaf starts with
-the value's *section*, a prefix that encodes its name and type. For a large `ormap`, a *mirror*
-tracks the leaves, so that an event does not have to copy them under the node's lock.
-
-A name can have a deadline (`Node.expire`). When the deadline passes, the store first *hides* the
-name's keys, and removes them only later. If another member extended the deadline in time, the keys
-reappear when that news arrives, although nobody has written to them. A *position*, the token from
-which a watch resumes, therefore records whether names were hidden, so that the resumed watch can
-look for such keys.
+When a name's deadline passes, the store first hides its keys, and removes them only later. If
+another member extended the deadline in time, the keys reappear when that news arrives, although
+nobody has written to them. The `position` from which a watch resumes therefore records whether
+names were hidden, so that the resumed watch can look for such keys.
 """
 
 from __future__ import annotations

@@ -1,11 +1,7 @@
-"""Logs the warnings and membership events that a node's peer, its protocol state machine, reports.
+"""Logs the warnings and membership events that a node's peer reports.
 
-A node runs inside an application, inside an *agent* (the standalone daemon), or temporarily to
-recover the data that an exited process has left on disk. Only a node inside an application logs the
-members' joins, failures, recoveries and leaves here. An agent logs them itself.
-
-A *local group* consists of the processes of one application on one host. A *hint* is the advice
-within a warning, such as a command to run.
+Only a node inside an application logs the members' joins, failures, recoveries and leaves here. An
+agent logs them itself, and a temporary member on an orphan does not log them.
 """
 
 from __future__ import annotations

@@ -1,11 +1,9 @@
 """Tracks which members an erasure of sharded entries has cleared, and when it must run again.
 
-Each *run* of the erasure repeats *passes*, in which the members remove the entries. A pass is
-*clean* if no member finds any, and the members that responded to it are *cleared*.
-
-An uncleared member can undo that result. Suppose that C misses the clean pass, and then leaves and
-hands its entries off to A. All running members are cleared, but A has the entries again. Another
-run is therefore needed when an uncleared member stops, and not only when one starts.
+An uncleared member can undo the result of a clean pass. Suppose that C misses the clean pass, and
+then leaves and hands its entries off to A. All running members are cleared, but A has the entries
+again. `ShardedErasure.run` must therefore be repeated when an uncleared member stops, and not only
+when one starts.
 """
 
 from __future__ import annotations

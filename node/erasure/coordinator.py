@@ -9,10 +9,6 @@ keeps the erased keys as tombstones while an absent member has yet to learn of t
 One such round is usually enough. More are needed if members start or stop in the meantime, if a
 data directory returns with unsent writes, or if tombstones were kept that are no longer needed.
 
-A *process* is one run of a member. A member that has failed or left is *absent*, but its data
-directory may *return* if a new process opens it. A *leaf* is one stored item, such as a map entry.
-Sharded entries are erased separately, and a member is *cleared* once it reports that it has none.
-
 A `Confirmation` states that a process has wiped the values. It also tells whether the process may
 still have the erased keys (`has_tombstones`), for which absent members it keeps tombstones
 (`awaited`), and which unused data directories on its host it has wiped as well (`directories`).
@@ -149,10 +145,10 @@ class _Rounds:
         processes = self._roster.processes()
         running = {name: self._confirmations[process] for name, process in processes.items()}
         awaited = {name for confirmation in running.values() for name in confirmation.awaited}
-        holders = {name for name in running if running[name].has_tombstones}
+        remaining = {name for name in running if running[name].has_tombstones}
         # Prefer to name the members that had tombstones in every round. The others may just have
         # run out of time in the last round.
-        return awaited or holders - self._collected or holders
+        return awaited or remaining - self._collected or remaining
 
 
 async def _catch_up(node: NodeContext, caught_up: set[Process]) -> None:

@@ -1,12 +1,7 @@
 """Selects the keys of a running member's store that an erasure removes.
 
-An *erasure* (`Node.erase`) removes every trace of its target: a named value, one key of a value, or
-all values whose names have a prefix. The store keeps a value as *leaves*, such as map entries, and
-each leaf has its own store key. The entries of a sharded map are not in this store.
-
-A value can have a *deadline* (`Node.expire`), whose *cutoffs* record which writes have expired.
-The store *hides* these writes from readers before it removes them, so an erasure must also search
-the hidden keys.
+The store hides the writes of an expired name from readers before it removes them, so an erasure
+must also search the hidden keys. The entries of sharded maps are not in this store.
 """
 
 from __future__ import annotations

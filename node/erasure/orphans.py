@@ -1,15 +1,12 @@
-"""Erases data from the database of an unused subdirectory, without running a member on it.
+"""Erases data from the database of an orphan, without running a member on it.
 
-An *erasure* (`Node.erase`) removes every trace of a value, or of one of its keys, from all members
-and disks. The processes of an application on one host can share a data directory, in which each has
-its own subdirectory. A subdirectory that no process uses is an *orphan*. It has no member that
-could take part in the erasure, so a running process edits its records directly.
+An orphan has no member that could take part in an erasure, so a running process edits its records
+directly. The erased writes stay in the orphan's causal context, so they count as removed there.
 
-The erased writes stay in the orphan's causal context, so they count as removed there. A write that
-the running member still has must therefore stay in the orphan too. Otherwise the orphan's next
-process would make the cluster remove that write. These writes are the *survivors*.
+A write that the running member still has must therefore stay in the orphan too (`survivors`).
+Otherwise the orphan's next process would make the cluster remove that write.
 
-A *directory ID* is derived from the member key in a directory, and is "" until the key is saved.
+A directory's ID is derived from the member key in it, and is "" until the key is saved.
 """
 
 from __future__ import annotations

@@ -1,13 +1,10 @@
 """Each member's part of an erasure; `coordinator.py` coordinates the members.
 
-A plain removal only drops the values from memory. Their keys stay in the delta logs until every
+A plain removal only drops the values from memory. Their keys stay in the update logs until every
 member has seen the removal, and on disk the bytes survive in database pages and in SQLite's
 write-ahead log. The erasing member therefore sends a query, which each member answers once it has
 wiped its files. While another member is absent or lagging, a member wipes only the values, and
 reports that it still has their tombstones.
-
-An update is *stable* once every member has committed it, and it then leaves the delta log. An
-*orphan* is a subdirectory of the host's shared data directory that no process is using.
 """
 
 from __future__ import annotations
@@ -42,7 +39,7 @@ from coterie.node.storage.wal_space import NO_SPACE_REASON
 log = logging.getLogger("coterie")
 
 POLL_INTERVAL_SECONDS = 0.1
-"""The interval for polling the delta log, and for retrying to truncate SQLite's write-ahead log."""
+"""How often to poll the update log, and to retry truncating SQLite's write-ahead log."""
 
 POLLS_PER_CONTEXT_REQUEST = 5
 
@@ -68,7 +65,7 @@ class LocalErasure:
         members it keeps them, and which orphans were wiped. Return None if a database cannot be
         wiped.
         """
-        # Stop waiting for failed observers, which would keep the erased keys in the delta log.
+        # Stop waiting for failed observers, which would keep the erased keys in the update log.
         self._apply(self._peer.stability.on_erasure, clock())
         await self._receive_removals(requester, removed)
         has_tombstones = not await self._collect_tombstones(removed)

@@ -1,14 +1,4 @@
-"""The result of an erasure, and the query with which members confirm it.
-
-An *erasure* (`Node.erase`) removes data from the memory and the disk of every member. An ordinary
-removal leaves the bytes in logs and database files. After the removal, the requester therefore
-sends a query, and each member responds once it has *wiped* the values from its logs and files.
-
-A member that has failed or left is *absent*, and may return with the data. The other members keep
-the erased keys as tombstones until it has learned of the removal. The processes of one host can
-share a data directory with a subdirectory for each. A member also wipes the *unused*
-subdirectories, in which no process is running.
-"""
+"""The result of an erasure, and the query with which members confirm it."""
 
 from __future__ import annotations
 

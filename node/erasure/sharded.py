@@ -1,21 +1,13 @@
 """Coordinates the erasure of sharded entries; `sharded_pass.py` has each member's part.
 
-In a *pass*, the erasing member sends a query, and every member removes the entries from its
-replicas. One pass is not enough. If A is transferring a shard to B, B may respond before the entry
-arrives, and A after it was sent. Passes are therefore repeated until no member finds anything, and
-the members that responded to that pass are *cleared*. Later passes ignore newer writes, so they end
+One pass is not enough. If A is transferring a shard to B, B may respond before the entry arrives,
+and A after it was sent. `run` therefore repeats the pass until it is clean, and then leaves an
+erasure order for each member that is not cleared. Later passes ignore newer writes, so they end
 even while the application keeps writing.
 
-A member that is not cleared is left an *order*: a replicated record that makes it erase the entries
-when it returns. Shards store only a hash of each map's name, so a prefix selects only the maps
-whose names are registered. Any other map is *unnamed*, and keeps such an erasure incomplete.
-
-A *run* consists of the passes and the orders. It must be repeated if a member starts, and also if
-an uncleared member stops: C may miss the last pass, and then leave and hand its entries to the
-cleared member A. `Clearance` records the results of the runs. The caller repeats `run` while
-`is_needed` is true, and learns from `waiting` which members keep the erasure incomplete.
-
-A *selector* matches the stored keys to erase. A *process* is a member from its start to its stop.
+Members that start or stop can undo that result (`clearance.py`). The caller therefore repeats `run`
+while `is_needed` is true, and learns from `waiting` which members keep the erasure incomplete. An
+unnamed map keeps the erasure of a prefix incomplete too.
 """
 
 from __future__ import annotations

@@ -1,15 +1,8 @@
-"""Each member's part in erasing entries of sharded maps.
+"""Each member's part in an erasure pass; `sharded.py` coordinates the members.
 
-An *erasure* removes data without leaving tombstones, which would still contain the keys. Its
-*target* is a map's name or a prefix of names, and optionally one key. In a *pass*, the erasing
-member sends a query, and every member removes the target from its shard replicas and responds with
-a `PassReport`. An entry that is in transit between two members can escape a pass, so `sharded.py`
-repeats the pass until no member finds anything. The query gives the latest timestamp to erase, so
-the passes end even while the application keeps writing.
-
-Shards store only a hash of each map's name, as a prefix of the keys, so a member turns the target
-into *selectors*, which match the stored keys. The names are replicated separately. A map is
-*unnamed* while this member does not know its name, and a prefix of names cannot select it then.
+Shards store only a hash of each map's name, as a prefix of the keys, so a member first turns the
+`ErasureTarget` into selectors. It removes the matching entries up to the query's timestamp, and
+responds with a `PassReport`. It leaves no tombstones, because they would still contain the keys.
 """
 
 from __future__ import annotations

@@ -1,1 +1,4 @@
-"""Local groups: the processes of one application on one host, as set up by `Config.local`."""
+"""Lets the processes of a local group find each other, and share a secret and a data directory.
+
+* *Runtime directory*: one of the directories that mirror the lock files of a local group.
+"""

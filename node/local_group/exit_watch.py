@@ -1,9 +1,5 @@
 """Detects that a process of the group has exited, as soon as the OS knows.
 
-The *group* consists of the processes of one application on this host. They find each other through
-files that are mirrored in several *runtime directories*, because no single directory is always
-available to all of them. A *replica ID* is the random ID of one process.
-
 Each process creates a named pipe in the group's runtime directories and keeps it open for as long
 as it runs, without ever writing to it. The other processes open the pipe for reading, and the OS
 wakes them with EOF when its last writer is gone. This works across containers, needs no polling,

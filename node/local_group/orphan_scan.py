@@ -1,8 +1,8 @@
 """Finds the subdirectories of a shared data directory whose data no running process has.
 
-Suppose that four workers are killed, and two are started. Two subdirectories are now *orphans*.
-They may hold writes that never reached another member, shards or bounded-counter rights. The scan
-locks each such orphan, and runs a temporary member on it until other members have taken them over.
+Suppose that four workers are killed, and two are started. Two subdirectories are now orphans. They
+may hold writes that never reached another member, shards or bounded-counter rights. The scan locks
+each such orphan, and runs a temporary member on it until other members have taken them over.
 """
 
 from __future__ import annotations

@@ -1,14 +1,8 @@
-"""Runs temporary members on the orphaned subdirectories of a node's data directory.
+"""Runs temporary members on the orphans that `OrphanScan` finds.
 
-The processes of one application on a host form a *local group*. They share a data directory, in
-which each has a numbered subdirectory. Forked children share their parent's directory likewise. If
-four workers are killed and only two are started, two subdirectories are *orphans*. They may hold
-shards, or writes that never reached another member.
-
-`OrphanScan` finds the orphans that have such data. For each one, a temporary member joins through
-this node's `peer` (its protocol state machine), *announces* to the cluster which shard replicas it
-has, passes its data on, and stops. Until the announcements are made, `placement.is_recovering`
-keeps this node from treating the shards of absent members as unreachable.
+A temporary member joins through this node's peer, announces its shard replicas to the cluster,
+passes its data on, and stops. Until the announcements are made, `placement.is_recovering` keeps
+this node from treating the shards of absent members as unreachable.
 """
 
 from __future__ import annotations

@@ -1,15 +1,14 @@
 """`node.keys`: rotates the cluster's secrets at run time, and expels members.
 
-A process needs a valid secret in order to join. The *keyring* lists the valid secrets and the
-expelled members. Every change creates a new version, which spreads to all members, and a member is
-*unsynced* until it has confirmed that version. Version 0 has only the configured secret.
+Every change of the keyring creates a new version, which spreads to all members, and which each of
+them confirms. Version 0 has only the configured secret.
 
-Each member also has one secret in its *settings*, which it uses at startup, and which a change of
-the keyring does not update. An operator therefore rotates a secret in three steps: add the new
-secret, put it in all settings, and remove the old secret.
+A member starts with the secret in its settings, which a change of the keyring does not update. An
+operator therefore rotates a secret in three steps: add the new secret, put it in all settings, and
+remove the old secret.
 
-To *expel* a member is to replace all secrets with a new secret, which only the remaining members
-receive. The expelled member still knows the earlier secrets, so they must not become valid again.
+An expulsion replaces all secrets with a new secret, which only the remaining members receive. The
+expelled member still knows the earlier secrets, so they must not become valid again.
 """
 
 from __future__ import annotations
@@ -77,9 +76,9 @@ class Keys(Handle):
             return []
         settings = await self._configured_secrets(keys)
         running = {self._peer().name, *self._peer().roster.running()}
-        holders = tuple(sorted(running - {*keys.unsynced_members()}))
+        synced = tuple(sorted(running - {*keys.unsynced_members()}))
         return [
-            Secret(id_, holders, tuple(sorted(name for name in settings if settings[name] == id_)))
+            Secret(id_, synced, tuple(sorted(name for name in settings if settings[name] == id_)))
             for id_ in (secret_id(secret).hex() for secret in keys.ring.secrets)
         ]
 

@@ -52,11 +52,11 @@ async def wait_until_replicated(runtime: Runtime, acks: Acks, timeout: float) ->
         uncommitted = set(peer.ack_client.pending_disks(context))
         if _lacks_disk(runtime) or (disk is not None and not disk.has_saved(save_count)):
             uncommitted.add(peer.name)
-        holders = {peer.name, *peer.held_by(context)} - uncommitted
-        count = _count_acks(runtime, acks, holders)
+        acked = {peer.name, *peer.held_by(context)} - uncommitted
+        count = _count_acks(runtime, acks, acked)
         # The last acknowledgment may have arrived together with the timeout.
         if uncommitted or not count.is_enough:
-            missing = peer.roster.unacknowledged(acks, holders)
+            missing = peer.roster.unacknowledged(acks, acked)
             raise SyncTimeout(count.received, count.required, missing)
     await trio.lowlevel.checkpoint()
 
@@ -75,11 +75,11 @@ def _request_missing_acks(
     """Ask 1.5 times as many members as `acks` still needs, plus `spares`. Raises `NodeClosed`."""
     peer = runtime.active_peer()
     client = peer.ack_client
-    holders = (peer.name, *peer.held_by(context))
-    count = _count_acks(runtime, acks, holders)
+    acked = (peer.name, *peer.held_by(context))
+    count = _count_acks(runtime, acks, acked)
     missing = count.required - count.received
     wanted = missing + missing // 2 + spares if missing > 0 else 0
-    names = client.fastest(peer.roster.unacknowledged(acks, holders), wanted)
+    names = client.fastest(peer.roster.unacknowledged(acks, acked), wanted)
     disks = client.fastest(client.pending_disks(context), spares)
     runtime.apply(_request, peer, context, names, disks, runtime.now())
 
@@ -111,8 +111,8 @@ def _lacks_disk(runtime: Runtime) -> bool:
     return runtime.options.needs_remote_disk and not state.has_member_with_disk()
 
 
-def _count_acks(runtime: Runtime, acks: Acks, holders: Collection[str]) -> AckCount:
-    count = runtime.started_peer().roster.count_acks(acks, holders)
+def _count_acks(runtime: Runtime, acks: Acks, acked: Collection[str]) -> AckCount:
+    count = runtime.started_peer().roster.count_acks(acks, acked)
     if acks == "majority" and runtime.config.expected is None and not runtime.joins.has_joined():
         # A join name that has never resolved may stand for other members.
         return count._replace(required=max(2, count.required))

@@ -3,12 +3,10 @@
 Without the wait, an application that reads right after the start would find every value empty.
 If the start gives up after `ready_timeout`, calls that act on a missing entry still fail.
 
-The start also waits briefly for a counter *lane*, which is the exclusive permission to write one
-subtotal of every counter. A new lane at every restart would make the counters grow, so the node
-first tries to take over the lane of an earlier process.
+The start also waits briefly for a counter lane. A new lane at every restart would make the counters
+grow, so the node first tries to take over the lane of an earlier process.
 
-An *observer*, such as a script, replicates the data but never reads `data_dir`. It gets the stored
-data only from a *full member*, which is any member that is not an observer.
+An observer never reads `data_dir`, so it gets the stored data only from a full member.
 """
 
 from __future__ import annotations

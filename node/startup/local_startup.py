@@ -6,19 +6,18 @@ Neither its own subdirectory nor any member has the write, so it must read the o
 
 Replicated data is merged from read-only snapshots, so any number of processes can start together:
 
-1. Before the protocol starts, the node merges each unused subdirectory that has something new.
+1. Before the protocol starts, the node merges each orphan that has something new.
 2. The node waits for the running processes, which send their data faster than it can be read.
 3. The node checks all subdirectories once more. That finds the data of processes that have left,
    were killed or are paused. Only then does the node have its initial data.
 
 Shards cannot be merged in this way, because they move only between members. A temporary member runs
-on each unused subdirectory with shards (`local_group/recovery.py`), and sharded calls wait for it.
-Until then, the subdirectory is one of the peer's `expected_directories`.
+on each orphan with shards (`local_group/recovery.py`), and sharded calls wait for it. Until then,
+the subdirectory is one of the peer's `expected_directories`.
 
-The *peer* is the node's protocol state machine. Its `local_sources` track steps 2 and 3: the
-processes that have not announced their data (`unresponsive`), and whether the last check is still
-to come (`has_unread_directories`). Their `wait_reason` is "" once neither is left. A *range sync*
-is a download of data from another member.
+The peer's `local_sources` track steps 2 and 3: the processes that have not announced their data
+(`unresponsive`), and whether the last check is still to come (`has_unread_directories`). Their
+`wait_reason` is "" once neither is left.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ class StartOptions:
         self.is_agent = False
         """Whether the node belongs to an agent, which logs membership events itself."""
         self.is_recovering = False
-        """Whether this is a temporary member that recovers an unused data subdirectory."""
+        """Whether this is a temporary member that passes on the data of an orphan."""
         self.is_host_agent = False
         """Whether the node stores the data of an application's workers."""
         self.owns_keys = True

@@ -1,10 +1,4 @@
-"""Creates the `gossip.Peer` of a starting node from its settings and its saved state.
-
-The peer is the member's protocol state machine, which does no I/O. A *local group* is the processes
-of one application on this host. Each of them uses a subdirectory of a shared data directory. An
-*orphan* is a subdirectory that no process uses, and `options.is_recovering` marks a temporary
-member that only passes an orphan's data on to the cluster.
-"""
+"""Creates the `gossip.Peer` of a starting node from its settings and its saved state."""
 
 from __future__ import annotations
 

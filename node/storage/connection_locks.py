@@ -5,7 +5,7 @@ process closes any descriptor of the file, as an application does that archives 
 The next program to open the database, such as an online backup, then believes that it is alone. It
 resets the WAL index that the node has mapped into memory, and deletes the WAL when it exits.
 
-Linux has *open file description locks*, which conflict with POSIX locks but belong to a single
+Linux has open file description locks, which conflict with POSIX locks but belong to a single
 descriptor. This module uses them to lock the same bytes a second time.
 """
 

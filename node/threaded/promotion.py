@@ -1,8 +1,8 @@
 """Turns the observer of a pool worker into a full member when the worker has to be one.
 
-A pool worker may be killed at any time, so it joins as an *observer*: a member without work, and
-without the name and the data directory that its settings would give it. That is safe only while a
-*full member* takes its writes. If the parent closes its node, the observer would lose them all.
+A pool worker may be killed at any time, so it joins as an observer, without the name and the data
+directory that its settings would give it. That is safe only while a full member takes its writes.
+If the parent closes its node, the observer would lose them all.
 
 Dropping the observer's flag is not always enough:
 
@@ -10,7 +10,7 @@ Dropping the observer's flag is not always enough:
   `data_dir` therefore also takes the name that it would have had.
 * A running member cannot adopt a data directory, which may hold the key, shards and rights of an
   earlier run. Restarting the node would end its subscriptions and its calls. A worker with
-  `data_dir` therefore starts a second member, the *storage member*, which has that directory and
+  `data_dir` therefore starts a second member (`_run_storage_member`), which has that directory and
   the name that goes with it.
 """
 

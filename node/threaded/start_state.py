@@ -1,8 +1,4 @@
-"""Records how a threaded node was started in this process.
-
-A start is *deferred* if the node counts as started, but gets its thread only on the first call. A
-forked child *rejoins* through such a start: it becomes a new member behind the parent's object.
-"""
+"""Records how a threaded node was started in this process. `starter.py` explains the cases."""
 
 from __future__ import annotations
 
@@ -14,7 +10,7 @@ class StartState:
     """The requests to start and stop one node. Only the methods change the fields."""
 
     is_deferred: bool = False
-    """Whether the start was deferred. This stays true after the first call."""
+    """Whether the node gets its thread only on the first call. This stays true after that call."""
     is_inherited: bool = False
     """Whether an ancestor of this process has started the node."""
     is_imported: bool = False
@@ -22,7 +18,7 @@ class StartState:
     is_stop_requested: bool = False
     """Whether `stop` was called after the last `start`. This cancels a deferred start."""
     is_rejoining: bool = False
-    """Whether this is a child that rejoins, and has not called `start` yet."""
+    """Whether this is a forked child that becomes a new member, and has not called `start` yet."""
 
     def on_start(self) -> None:
         self.is_rejoining = self.is_stop_requested = False

@@ -2,8 +2,8 @@
 
 Many applications start a node at import, and their server or process pool then forks. A forked
 child has the node's memory, but not its thread. If it continued under the parent's name, two
-processes would be one member. The child therefore either refuses all calls, or *rejoins*: it starts
-a new member behind the same object. When a node really starts depends on the process:
+processes would be one member. The child therefore either refuses all calls, or rejoins as a new
+member behind the same object. When a node really starts depends on the process:
 
 | Process                                   | The node starts                                   |
 | ----------------------------------------- | ------------------------------------------------- |
@@ -12,13 +12,13 @@ a new member behind the same object. When a node really starts depends on the pr
 | Pool worker, forked or still importing    | On the first call, which most workers never make  |
 | Fork server of `multiprocessing`          | On the first call, and it leaves before each fork |
 
-A fork server imports the main module only to fork workers from it, so its workers always rejoin.
-A pool worker normally joins as an observer: a member that is given no shards, keys or leadership.
+A fork server imports the main module only to fork workers from it, so its workers always rejoin. A
+pool worker normally joins as an observer.
 
-A deferred start has two halves. `_start_on_first_call` installs `_rejoin` as a hook in the node's
-lock, which calls to the node acquire. The first call then runs `_rejoin`, which starts the thread.
-In a forked child that is not a pool worker, a background thread soon makes a call in
-`_rejoin_soon`, so that the child joins even if the application makes no call.
+A start that is deferred until the first call has two halves. `_start_on_first_call` installs
+`_rejoin` as a hook in the node's lock, which calls to the node acquire. The first call then runs
+`_rejoin`, which starts the thread. In a forked child that is not a pool worker, a background thread
+soon makes a call in `_rejoin_soon`, so that the child joins even if the application makes no call.
 """
 
 from __future__ import annotations
