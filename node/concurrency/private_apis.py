@@ -1,18 +1,19 @@
-"""Wrappers around the private parts of the standard library and trio that a node depends on.
+"""Wrappers around the private parts of the standard library and trio that coterie depends on.
 
-None of these has a public equivalent. `tests/node/concurrency/test_private_apis.py` fails if one
-changes.
+None of these has a public equivalent. Any release of trio may remove them, so no part of trio is
+looked up at import, and each function says what happens if its part is missing.
+`tests/node/concurrency/test_private_apis.py` fails if a part changes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from operator import methodcaller
 from typing import Any
 from weakref import WeakSet, WeakValueDictionary
 
 import trio
-from trio._core._thread_cache import THREAD_CACHE
 
 from coterie.crdt.core.locks import RLock
 
@@ -39,20 +40,25 @@ async def protect_entry_queue(token: trio.lowlevel.TrioToken) -> None:
     """Give `token.run_sync_soon` a lock that an interrupt cannot leave held.
 
     Otherwise the trio loop could never shut down. Call this before another thread has the token.
+    If trio has no such lock, the token stays as it is. Only Python 3.14 and later need the change.
     """
     # trio checks the type of the lock when the queue's task starts, so wait until it has.
     is_running = trio.Event()
     token.run_sync_soon(is_running.set)
     await is_running.wait()
-    token._reentry_queue.lock = RLock()
+    queue: Any = getattr(token, "_reentry_queue", None)
+    if hasattr(queue, "lock"):
+        queue.lock = RLock()
 
 
 def forget_idle_worker_threads() -> None:
     """Empty trio's thread cache in a forked child.
 
-    The idle worker threads exist only in the parent, so a job given to them would never run.
+    The idle worker threads exist only in the parent, so a job given to them would never run. Recent
+    releases of trio empty the cache themselves, so a release that has moved it needs no help.
     """
-    THREAD_CACHE._idle_workers.clear()
+    with suppress(AttributeError):
+        trio._core._thread_cache.THREAD_CACHE._idle_workers.clear()
 
 
 def run_asyncio_handle(handle: Any) -> None:

@@ -1,14 +1,18 @@
-"""These tests fail when Python or trio changes a private API that `private_apis.py` relies on."""
+"""Tests that the private parts of Python and trio still work, and that trio's may be missing."""
 
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from weakref import WeakSet, WeakValueDictionary
 
 import pytest
 import trio
 
+from coterie.node import BlockingNode
 from coterie.node.concurrency import private_apis
-from tests.node.threaded_nodes import in_child
+from tests.node.threaded_nodes import config, in_child
 
 
 def test_is_owned_is_true_only_in_the_thread_that_holds_the_lock():
@@ -71,3 +75,51 @@ def test_forked_child_can_use_worker_threads_after_the_cache_is_emptied():
     # A worker returns to the cache before it delivers its result, so the cache is now not empty.
     assert run_job()
     assert in_child(child) == "True"
+
+
+def remove_from_trio(monkeypatch, path):
+    """Make the attribute at `path` below `trio._core` disappear, except for trio's own code."""
+
+    def copy_without(owner, name, *rest):
+        attributes = {key: getattr(owner, key) for key in dir(owner) if not key.startswith("__")}
+        part = attributes.pop(name)
+        return SimpleNamespace(**attributes, **{name: copy_without(part, *rest)} if rest else {})
+
+    monkeypatch.setattr(private_apis, "trio", copy_without(trio, "_core", *path.split(".")))
+
+
+def test_import_needs_no_private_part_of_trio():
+    program = """
+import sys, trio
+for name in "_thread_cache", "_entry_queue":
+    delattr(trio._core, name)
+    sys.modules[f"trio._core.{name}"] = None
+from coterie import BlockingNode
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize(
+    "path",
+    ["_thread_cache", "_thread_cache.THREAD_CACHE", "_thread_cache.THREAD_CACHE._idle_workers"],
+)
+def test_forked_child_rejoins_if_the_thread_cache_has_moved(path, monkeypatch):
+    remove_from_trio(monkeypatch, path)
+    with BlockingNode(config("parent"), after_fork="rejoin") as node:
+        node.register("r").set("saved")
+        assert in_child(lambda: node.register("r").value) == "'saved'"
+
+
+async def test_entry_queue_gets_an_interrupt_safe_lock():
+    token = trio.lowlevel.current_trio_token()
+    original = token._reentry_queue.lock
+    await private_apis.protect_entry_queue(token)
+    assert token._reentry_queue.lock is not original
+
+
+@pytest.mark.parametrize("parts", [{}, {"_reentry_queue": SimpleNamespace()}])
+async def test_token_without_a_lock_is_left_alone(parts):
+    token = SimpleNamespace(run_sync_soon=lambda function: function(), **parts)
+    before = repr(token)
+    await private_apis.protect_entry_queue(token)
+    assert repr(token) == before
