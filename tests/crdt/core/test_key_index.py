@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from coterie.crdt import HybridClock
 from coterie.crdt.core import key_index as order
 from coterie.crdt.core.expiry import ExpiryIndex
-from coterie.crdt.core.key_index import REBUILD_RATIO, SORT_SLICE_KEYS, WALK_PAGE_KEYS, KeyIndex
+from coterie.crdt.core.key_index import SORT_SLICE_KEYS, WALK_PAGE_KEYS, KeyIndex
 from tests.crdt.examples import at_least
 
 Step = tuple[Any, ...]
@@ -200,8 +200,8 @@ def test_keys_are_not_sorted_before_the_first_read() -> None:
     assert model.full_scans == 1
 
 
-@pytest.mark.parametrize("changes", [1, 1000 // REBUILD_RATIO, 1000 // REBUILD_RATIO + 1, 999])
-def test_few_changes_are_inserted_and_many_trigger_a_rebuild(changes: int) -> None:
+@pytest.mark.parametrize(("changes", "scans"), [(1, 1), (142, 1), (143, 2), (999, 2)])
+def test_few_changes_are_inserted_and_many_trigger_a_rebuild(changes: int, scans: int) -> None:
     model = Model()
     for number in range(1000):
         model.show(b"%03d" % number)
@@ -214,7 +214,7 @@ def test_few_changes_are_inserted_and_many_trigger_a_rebuild(changes: int) -> No
     model.range(b"", None)
     model.names(b"")
     model.count(b"new")
-    assert model.full_scans == (1 if 2 * changes * REBUILD_RATIO <= 1000 + changes else 2)
+    assert model.full_scans == scans
 
 
 def test_open_range_iterator_is_unaffected_by_writes() -> None:
