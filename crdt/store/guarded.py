@@ -154,7 +154,9 @@ def _locked_subclass(kind: type[Replicated]) -> Any:
     methods["fork"] = _locked(wraps(kind.fork)(fork))
     if hasattr(kind, "_open"):
         methods["_open"] = open_nested
-    methods |= {"__slots__": ("__weakref__", "_lock", "_guarded"), "__module__": kind.__module__}
+    # An application's subclass without `__slots__` already has the slot for weak references.
+    weak_slot = () if kind.__weakrefoffset__ else ("__weakref__",)
+    methods |= {"__slots__": (*weak_slot, "_lock", "_guarded"), "__module__": kind.__module__}
     methods |= {"__hash__": None, "__doc__": kind.__doc__, "__qualname__": kind.__qualname__}
     return ABCMeta(kind.__name__, (kind,), methods)
 

@@ -10,10 +10,10 @@ from functools import partial
 
 import pytest
 
-from coterie.crdt import CrdtError, HybridClock, LWWMap, ORMap, ORSet, PNCounter
+from coterie.crdt import CrdtError, Guarded, HybridClock, LWWMap, ORMap, ORSet, PNCounter, Store
 from coterie.crdt.core.mutation_lock import MutationLock, value_mutator
 from coterie.crdt.core.schema import TYPES
-from coterie.node.concurrency.node_lock import NodeLock
+from coterie.node.concurrency.node_lock import NodeLock, SharedNodeLock
 
 
 class AuditedMap(LWWMap):
@@ -57,6 +57,13 @@ def test_override_gets_the_deltas_and_errors_of_the_mutators_that_it_calls(creat
         entries.put("z", 3, ttl=-1)
     entries.rename("x", "z")
     assert entries.value == {"y": 2, "z": 1, "renamed": "x", "writes": 2}
+
+
+def test_override_works_under_the_lock_of_a_threaded_node():
+    entries = Guarded(SharedNodeLock()).open(Store("a", HybridClock()), "m", AuditedMap)
+    entries["x"] = 1
+    entries.rename("x", "y")
+    assert entries.value == {"y": 1, "renamed": "x", "writes": 1}
 
 
 def test_iterable_may_change_the_map_that_consumes_it(create):
