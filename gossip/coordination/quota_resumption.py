@@ -120,7 +120,7 @@ class QuotaResumption:
         try:
             self._record = QuotaRecord(*unpack(saved, tuples=True)) if saved else None
             """The record that this process has yet to resume."""
-            self._reservations = dict[str, tuple[int, bytes, int]](
+            self._claims = dict[str, tuple[int, bytes, int]](
                 unpack(reservations) if reservations else {}
             )
             """Each name's latest reservation, as (record epoch, process replica, process epoch)."""
@@ -265,12 +265,12 @@ class QuotaResumption:
             return
         if name not in self._quotas.names:
             return
-        record_epoch, last_replica, last_epoch = self._reservations.get(name, (-1, b"", 0))
+        record_epoch, last_replica, last_epoch = self._claims.get(name, (-1, b"", 0))
         continues_claim = epoch == record_epoch and last_replica in replicas
         is_newer = epoch > record_epoch and epoch >= last_epoch
         if continues_claim or is_newer:
-            self._reservations[name] = reservation
-            self._persistence.save_quota_claims(pack(self._reservations))
+            self._claims[name] = reservation
+            self._persistence.save_quota_claims(pack(self._claims))
             self._persistence.when_durable(partial(respond, pack(self._idle())), now)
         else:
             respond(REFUSED, now)
