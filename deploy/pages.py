@@ -3,6 +3,7 @@
 Every file has the same path in the site as in the repository, so relative links work in both.
 """
 
+import posixpath
 import re
 import sys
 from pathlib import Path
@@ -17,10 +18,11 @@ from mkdocs.structure.pages import Page
 sys.path.append(str(Path(__file__).parent.parent))
 
 from deploy.api_reference import api_pages, link_names
-from deploy.redirects import redirect_pages
+from deploy.redirects import write_redirects
 
 ROOT = Path(__file__).parent.parent
 FILES = ["*.md", "docs/**/*", "examples/**/*", "deploy/**/*", "Dockerfile"]
+LISTED_PAGE = re.compile(r"^[*|] \[.*?\]\((.*?)\)", re.MULTILINE)
 
 STYLE = """
 .md-grid { max-width: 72rem }
@@ -52,13 +54,13 @@ def on_config(config: MkDocsConfig) -> None:
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Collect pages from the whole repository, and generate the API reference and redirects."""
+    """Collect pages from the whole repository, and generate the API reference."""
     site = Files([file for file in files if file.src_dir != config.docs_dir])
     for path in sorted(path for pattern in FILES for path in ROOT.glob(pattern)):
         if path.is_file() and "__pycache__" not in path.parts:
             name = str(path.relative_to(ROOT))
             site.append(File(name, str(ROOT), config.site_dir, config.use_directory_urls))
-    for name, content in (api_pages() | redirect_pages() | {"style.css": STYLE}).items():
+    for name, content in (api_pages() | {"style.css": STYLE}).items():
         site.append(File.generated(config, name, content=content))
     config.nav = navigation()
     return site
@@ -69,10 +71,16 @@ def on_page_content(html: str, page: Page, **_: object) -> str:
     return link_names(html, page.url.rstrip("/")) if page.url.startswith("api/") else html
 
 
+def on_post_build(config: MkDocsConfig) -> None:
+    """Add the redirects, which depend on the anchors of the finished pages."""
+    write_redirects(Path(config.site_dir))
+
+
 def navigation() -> list[object]:
-    """Build the navigation from the README's table of pages, followed by the API reference."""
-    table = (ROOT / "README.md").read_text("utf-8").partition("\n## Documentation\n")[2]
-    nav: list[object] = ["README.md"]
-    for section, links in re.findall(r"^\| (\w.*?) \| (.*\]\(.*) \|$", table, re.MULTILINE):
-        nav.append({section: re.findall(r"\]\((.*?)\)", links)})
+    """Build the navigation from the README's table of the guide, and the sections of the index."""
+    guide = (ROOT / "README.md").read_text("utf-8").partition("\n## Documentation\n")[2]
+    nav: list[object] = ["README.md", {"Guide": LISTED_PAGE.findall(guide)}, "docs/index.md"]
+    for section in (ROOT / "docs/index.md").read_text("utf-8").split("\n## ")[1:]:
+        pages = [posixpath.normpath(f"docs/{page}") for page in LISTED_PAGE.findall(section)]
+        nav.append({section.partition("\n")[0]: pages})
     return [*nav, {"Python API": [*api_pages()]}]

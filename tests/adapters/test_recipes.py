@@ -17,7 +17,7 @@ from tests.node.workers import clean_up
 from tests.ports import reserve_port
 from tests.waiting import until
 
-RECIPES = Path(__file__).parent.parent.parent / "docs" / "how-to"
+RECIPES = Path(__file__).parent.parent.parent / "docs" / "guide"
 WORKERS = 2
 
 

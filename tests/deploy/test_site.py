@@ -41,21 +41,22 @@ def check_method(method, html):
 
 
 def check_redirects(site):
-    for name, targets in REDIRECTS.items():
-        redirect = (site / "docs" / name / "index.html").read_text("utf-8")
-        for target in targets.values():
-            page, _, anchor = target.replace(".md", "/").partition("#")
-            assert f'"../{page}' in redirect
-            html = (site / "docs" / page / "index.html").read_text("utf-8")
-            assert not anchor or f'id="{anchor}"' in html
+    for former, place in REDIRECTS.items():
+        page, _, anchor = place.partition("#")
+        html = (site / "docs" / page / "index.html").read_text("utf-8")
+        assert "redirects.js" in html
+        assert not anchor or f'id="{anchor}"' in html, place
+        if "#" not in former:
+            assert not (ROOT / "docs" / f"{former}.md").exists()
+            assert f"/docs/{page}/" in (site / "docs" / former / "index.html").read_text("utf-8")
 
 
 @pytest.mark.timeout(600)
 def test_site_shows_every_supported_member_and_redirects_former_pages(tmp_path):
     config = load_config(str(ROOT / "mkdocs.yml"), site_dir=str(tmp_path), strict=False)
     # To save time, omit most of the manual, and start no formatter to wrap long signatures.
-    targets = {target for targets in REDIRECTS.values() for target in targets.values()}
-    config.hooks["deploy/pages.py"].FILES = {f"docs/{page.partition('#')[0]}" for page in targets}
+    pages = {place.partition("#")[0] for place in REDIRECTS.values()}
+    config.hooks["deploy/pages.py"].FILES = {f"docs/{page}.md" for page in pages}
     config.plugins["mkdocstrings"].config.handlers["python"]["options"]["line_length"] = 10_000
     build(config)
     check_api_reference(tmp_path)

@@ -39,7 +39,7 @@ def test_each_recipe_recovers_from_its_accident(application, capsys, monkeypatch
         coterie("set add admins mallory")
         coterie("bounded increment stock 90")
         coterie("sharded put carts ann 1")
-        assert "holds 4 entries" in follow("Backup and restore")
+        assert "holds 4 entries" in follow("Back up and restore")
 
         coterie("set remove admins mallory")
         coterie("drop prices")
@@ -85,6 +85,10 @@ def test_each_recipe_recovers_from_its_accident(application, capsys, monkeypatch
         assert "1 in 'orders'" in output
         assert "1 added" in output
         assert (coterie("map get prices milk"), coterie("map get orders ann")) == ("5", "1")
+
+        coterie("map put customers ann@example.org Ann")
+        follow("Erasing data")
+        assert run("map", "get", "customers", "ann@example.org") == 1
 
     monkeypatch.delenv("COTERIE_AGENT")
     with BlockingNode(Config.local(application)) as node:
