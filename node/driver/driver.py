@@ -257,6 +257,7 @@ class Driver:
         full of responses. The returned time is read right after the last drain and must not be
         refreshed: anything that arrives later must not count as overdue.
         """
+        now = clock()
         # A leaving member no longer detects failures, and a flood must not delay its exit.
         max_drains = 1 if self.peer.phase == "leaving" else MAX_CONSECUTIVE_DRAINS
         for attempt in range(max_drains):
