@@ -5,9 +5,9 @@ is read back and compared with the original. Only if that fails does the codec t
 
 1. Another kind of dump: by alias, for a round trip, or with binary data left as `bytes`.
 2. A dump that tolerates default values of the wrong type.
-3. A dump after `typed_substitution.py` has converted each object of an undeclared class, such as a
-   `UserRow` where the type says `User`, to the declared class. The write is refused if that would
-   lose a field.
+3. A dump in which each object of an undeclared class is replaced. If the field `user: User` of an
+   `Order` holds a `UserRow`, the codec validates `to_input(order)`, and `substitute` takes only the
+   `User` from the result. The write is refused if that would lose a field.
 
 A value that contains iterators gets no second attempt, because the first dump has consumed them.
 """
@@ -18,17 +18,24 @@ import dataclasses
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from copy import deepcopy
+from copy import copy, deepcopy
+from enum import Enum
 from typing import Any
 
-from pydantic import BaseModel, TypeAdapter
+from pydantic import BaseModel, RootModel, TypeAdapter
 from pydantic_core import to_json, to_jsonable_python
 
 from coterie.crdt.core.values import SCALARS
 from coterie.node.data.typed_aliases import AliasResolver
-from coterie.node.data.typed_comparison import Comparison, Differences
+from coterie.node.data.typed_comparison import (
+    SEQUENCES,
+    Comparison,
+    Differences,
+    field_values,
+    fields_of,
+    is_record,
+)
 from coterie.node.data.typed_schema import SchemaFacts
-from coterie.node.data.typed_substitution import substitute, to_input
 
 Encoded = tuple[Any, Sequence[str]]
 """A stored form, and the paths of the parts that would be read back differently."""
@@ -226,3 +233,47 @@ def _to_json_with_bytes(dumped: Any) -> Any:
     if isinstance(dumped, COLLECTIONS):
         return [*map(_to_json_with_bytes, dumped)]
     return dumped if type(dumped) in SCALARS else to_jsonable_python(dumped)
+
+
+def to_input(value: Any, facts: SchemaFacts) -> Any:
+    """Return `value` with dictionaries in place of objects, so that pydantic can validate it."""
+    if isinstance(value, RootModel):
+        return to_input(value.root, facts)
+    if isinstance(value, Enum):
+        return value if isinstance(value, facts.classes) else value.value
+    if isinstance(value, Mapping):
+        return {key: to_input(item, facts) for key, item in value.items()}
+    if isinstance(value, facts.classes):
+        return to_input(field_values(value), facts)
+    if is_record(value, facts):
+        return to_input(field_values(value, facts.field_names), facts)
+    if isinstance(value, (*SEQUENCES, set, frozenset)):
+        return [to_input(item, facts) for item in value]
+    return value
+
+
+def substitute(value: Any, validated: Any, comparison: Comparison) -> Any:
+    """Return a copy of `value` that takes its parts of another class from `validated`.
+
+    All other parts are kept, so that they are not coerced. If there is nothing to replace, the
+    result is `value` itself.
+    """
+    if not comparison.has_any_wrong_class(comparison.differences(value, validated)):
+        return value
+    if comparison.has_wrong_class(value, validated) or isinstance(value, set | frozenset):
+        return validated
+    if isinstance(value, SEQUENCES):
+        items = [substitute(a, b, comparison) for a, b in zip(value, validated, strict=True)]
+        if isinstance(value, deque):
+            return deque(items, value.maxlen)
+        return getattr(value, "_make", type(value))(items)
+    result = copy(value)
+    if isinstance(value, Mapping):
+        for key, item in value.items():
+            result[key] = substitute(item, validated.get(key), comparison)
+    else:
+        ours, theirs = field_values(value), field_values(validated)
+        for name in fields_of(type(value)) & ours.keys():
+            # The class may be frozen.
+            object.__setattr__(result, name, substitute(ours[name], theirs.get(name), comparison))
+    return result

@@ -14,7 +14,7 @@ FORCE_LEAVE_TOPIC = "coterie.gone"
 
 
 def answer_internal_queries(node: NodeContext, limiter_stats: LimiterStats) -> None:
-    """Register the handlers of `node`. Those for erasures are in `erasure/responder.py`."""
+    """Register the handlers of `node`. Those for erasures are in `ErasureResponder`."""
 
     def on_force_leave(query: Question) -> None:
         name = query.payload

@@ -10,7 +10,7 @@ reports that it still has their tombstones.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from itertools import count
 from typing import Any
@@ -26,13 +26,22 @@ from coterie.crdt.maintenance.erasure import (
 )
 from coterie.crdt.store.formats import clear_decoder_caches
 from coterie.gossip import Peer
+from coterie.node.context import NodeContext
 from coterie.node.erasure.keys import recovered_keys
 from coterie.node.erasure.orphans import has_unknown_directory, wipe_orphan
-from coterie.node.erasure.protocol import Confirmation
+from coterie.node.erasure.protocol import (
+    DIRECT_ERASURE_TOPIC,
+    ERASURE_TOPIC,
+    Confirmation,
+    ErasureRequest,
+)
+from coterie.node.erasure.sharded_pass import SHARDED_ERASURE_TOPIC, erase_local_entries
 from coterie.node.erasure.target import ErasureTarget
 from coterie.node.local_group.shared_data_dir import RECOVERY_ERRORS, SharedDataDir
 from coterie.node.logs.events import log_event
+from coterie.node.messaging import Question
 from coterie.node.peer_clock import clock
+from coterie.node.startup.resources import Resources
 from coterie.node.storage.disk import READER_BUSY_REASON, Disk
 from coterie.node.storage.wal_space import NO_SPACE_REASON
 
@@ -228,3 +237,31 @@ def _warn_not_erased(reason: str) -> None:
         reason,
         extra=log_event("data.not_erased", "reason"),
     )
+
+
+class ErasureResponder:
+    """Registers a node's handlers for the erasure topics."""
+
+    def __init__(self, node: NodeContext, resources: Resources) -> None:
+        self._node = node
+        self._resources = resources
+        self.on_erase: Callable[..., Awaitable[None]] | None = None
+        """Erases data that is stored outside the node, such as an agent's audit log."""
+        node.messaging.answer(ERASURE_TOPIC, self._confirm)
+        node.messaging.answer(DIRECT_ERASURE_TOPIC, self._confirm)
+        node.messaging.answer(SHARDED_ERASURE_TOPIC, self._erase_sharded_entries)
+
+    async def _confirm(self, query: Question) -> Any:
+        """Wipe the removed data. Return a confirmation, or False if a file still has the data."""
+        node, request = self._node, ErasureRequest(*query.payload)
+        target = ErasureTarget(request.name, request.key, request.is_prefix)
+        shared_dir = self._resources.shared_dir
+        erasure = LocalErasure(node.active_peer(), node.apply, node.disk, shared_dir, target)
+        confirmation = await erasure.run(query.asker, request.updates())
+        if self.on_erase is not None:
+            names = node.started_peer().names() if target.is_prefix else ()
+            await self.on_erase(target.name, target.key, prefix=target.is_prefix, names=names)
+        return False if confirmation is None else confirmation.to_payload(query.topic)
+
+    async def _erase_sharded_entries(self, query: Question) -> Any:
+        return await erase_local_entries(self._node.shard_calls, self._node.disk, query.payload)
