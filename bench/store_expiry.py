@@ -9,7 +9,7 @@ from itertools import count, cycle
 from coterie import BlockingNode
 from coterie.bench.calls import compare_calls, local_config, repeated
 from coterie.bench.measure import Measurement, Progress, summarize
-from coterie.node.coordination.replicated_cache import ReplicatedCache
+from coterie.node.caches.replicated_cache import ReplicatedCache
 
 DAY_SECONDS = 86_400
 

@@ -1,9 +1,9 @@
 """Applies the calls of the Django and cachelib backends to a replicated or a sharded cache.
 
-In a replicated cache, each key has an *arbiter*: a member that orders concurrent calls, so that
-only one "add" wins and no two increments return the same number. Asking it takes a round trip, so
-increments do so only if the caller waits for the other members anyway. A thread that must not
-block, such as that of an event loop, always decides alone.
+In a replicated cache, a key's arbiter ensures that only one "add" wins, and that no two increments
+return the same number. Asking the arbiter takes a round trip, so increments do so only if the
+caller waits for the other members anyway. A thread that must not block, such as that of an event
+loop, always decides alone.
 
 "find" is like "get", but raises if a starting node may still receive the missing key. "begin"
 creates a counter and increments it, or returns False if the key exists. To increment a counter that
@@ -21,8 +21,8 @@ from coterie.adapters.operations.sharded_cache import ShardedCache
 from coterie.adapters.shared_node import SharedNode, find_entry, replicated_writes, started_node
 from coterie.node import internal_api
 from coterie.node.caches.cache_tracker import Declaration
+from coterie.node.caches.replicated_cache import ReplicatedCache
 from coterie.node.concurrency.initial_data import may_block
-from coterie.node.coordination.replicated_cache import ReplicatedCache
 from coterie.node.threaded.base import run_in_node_thread
 
 QUICK_METHODS = {"get", "find", "ttl", "put", "add", "replace", "touch", "delete"}

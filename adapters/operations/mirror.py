@@ -29,7 +29,7 @@ from coterie.crdt.core.fragment import PAYLOAD
 from coterie.crdt.core.keys import STR_TAG, after_prefix, encode_key, first_component
 from coterie.crdt.core.paths import section
 from coterie.crdt.core.values import expiry_of, is_expiring
-from coterie.crdt.store.cache_entries import TOKEN_BYTES, TOTALS_SUFFIX, CacheEntries
+from coterie.gossip.caches.entries import TOKEN_BYTES, TOTALS_SUFFIX, CacheEntries
 from coterie.gossip.expiry.deadlines import CUTOFFS_SECTION, DEADLINES_SECTION
 from coterie.node import internal_api
 

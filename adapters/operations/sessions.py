@@ -17,7 +17,7 @@ from coterie.crdt import LWWMap
 from coterie.crdt.core.expiry import clamp_ttl
 from coterie.crdt.core.keys import encode_key
 from coterie.node import internal_api
-from coterie.node.coordination.replicated_cache import ReplicatedCache
+from coterie.node.caches.replicated_cache import ReplicatedCache
 
 DELETED_SUFFIX = " (deleted)"
 """Follows the name of a map of sessions in the name of its map of deleted sessions."""

@@ -24,8 +24,8 @@ from coterie.adapters.shared_node import started_node, wait_during_start
 from coterie.crdt.core.expiry import clamp_ttl
 from coterie.gossip.sharding.operations import Operation
 from coterie.node import BlockingNode, internal_api
+from coterie.node.caches.replicated_cache import KEYS_PER_SLICE
 from coterie.node.concurrency.initial_data import InitialDataMissing, retry_while_starting
-from coterie.node.coordination.replicated_cache import KEYS_PER_SLICE
 from coterie.node.coordination.sharded import MAX_ENCODED_KEY_BYTES, Key
 from coterie.node.errors import CopiesUnreachable
 from coterie.node.threaded.blocking import BlockingShardedMap, apply_atomically

@@ -14,7 +14,7 @@ from coterie.agent.http.requests.problems import Problem, translate_errors
 from coterie.agent.http.requests.routing import Resource, route
 from coterie.agent.http.requests.schemas import array_of, described, fields, one_of
 from coterie.node import internal_api
-from coterie.node.coordination.cache_usage import CacheStatistics
+from coterie.node.caches.cache_usage import CacheStatistics
 
 MAX_LARGEST_KEYS = 1000
 

@@ -1,15 +1,13 @@
 """Paths, which encode the keys of nested values.
 
-A store or an `ORMap` holds many named values in one flat map of *leaves*. A leaf is the unit of
-replication, such as a set element or a map entry, and its key is a path. Every step of the path is
-an escaped name, the terminator 00 01 and a type byte. The leaf's own key within its value comes
-last:
+A store or an `ORMap` holds many named values in one flat map of leaves, and the key of a leaf is a
+path. Every step of the path is an escaped name, the terminator 00 01 and a type byte. The leaf's
+own key within its value comes last:
 
     name type (name type …) leaf
 
-All keys of a value share the steps that lead to it. This prefix is the value's *section*. A name
-has one type, unless replicas created it concurrently with different types. In that case the
-sections coexist.
+All keys of a value therefore share a prefix, which `section` returns. A name has one type, unless
+replicas created it concurrently with different types. In that case the sections coexist.
 
 A `Kind` is a CRDT type. `Kind.KIND` is its type byte, and `Kind.INSIDE` has the types that it can
 contain, by type byte. `INSIDE` is empty unless the type is a container.
@@ -22,14 +20,8 @@ from typing import NamedTuple
 
 from .errors import CrdtError
 from .key_index import KeyIndex
-from .keys import after_prefix, decode_key, encode_component, encode_key, escape, split
+from .keys import after_prefix, decode_key, encode_component, encode_key, split
 from .schema import TYPES, Kind
-
-CACHE_PREFIXES = tuple(
-    escape(encode_key(name))
-    for name in ("cachelib", "django cache", "agent cachelib", "agent django cache")
-)
-"""The key prefixes of the maps that the cache adapters use."""
 
 MAX_PATH_BYTES = 16 * 1024
 """Maximum length of a section. Allows thousands of steps and fits in a few datagrams."""

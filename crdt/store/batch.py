@@ -1,6 +1,6 @@
 """Atomic batches: groups of writes that other replicas see either completely or not at all.
 
-A batch is a run of consecutive dots from one replica, each for a different key. A replica *has* a
+A batch is a run of consecutive dots from one replica, each for a different key. A replica has a
 batch if its context contains all of these dots. Until then, it must not even see a write that
 supersedes one of them, because the next payload of a counter, or a value that the application
 derived from the previous value, includes the batch's effect on that key. A message about a key thus
@@ -14,11 +14,9 @@ a new batch into the same message. A receiver that is missing an earlier batch g
 at the latest with the next pull, whose response includes every key of every batch that the receiver
 has only in part.
 
-The store's *log* maps each recent dot to its key, and a *pull* requests missing updates from that
-log. A dot is normally *truncated* from the log once it is *stable*, which means that all replicas
-have it. A replica can also catch up through a *range sync*, which compares all keys by hashes, or
-through a *compacted delta*, which omits overwritten updates. Neither reveals which keys a batch
-changed, so every message of that replica then depends on the batch, until the batch is stable.
+A replica can also catch up through a range sync, or through a compacted delta, which omits
+overwritten updates. Neither reveals which keys a batch changed, so every message of that replica
+then depends on the batch, until the batch is stable.
 
 **All writes in a batch share one timestamp.** If two concurrent batches write the same registers or
 map entries, the same batch therefore wins for all of them.
@@ -40,7 +38,6 @@ from coterie.crdt.core.context import MAX_COUNTER, CausalContext, Span
 from coterie.crdt.core.errors import CrdtError
 from coterie.crdt.core.fragment import Entry, NewWrite
 from coterie.crdt.core.kernel import Change
-from coterie.crdt.core.paths import CACHE_PREFIXES
 from coterie.crdt.core.values import pack, packable
 
 from .pull_plan import PullPlan
@@ -113,6 +110,8 @@ class OpenBatch:
         """The live writes and the removals of every modified key, from before the batch."""
         self.accessed_names: set[str] = set()
         """The names of the values that the block has used and that have an expiry deadline."""
+        self.keeps_stamp: set[bytes] = set()
+        """The keys whose timestamp has a meaning for their writer, and must not be replaced."""
         self.is_aborted = False
         """Whether the batch was rolled back. If its block is still running, the block must fail."""
         self._task = block.caller()
@@ -169,9 +168,8 @@ class OpenBatch:
         if size > MAX_BATCH_BYTES:
             raise ValueError(f"a batch must not be larger than {MAX_BATCH_BYTES} bytes, got {size}")
         latest = max((stamp for _, _, stamp in writes), default=0)
-        # The timestamp of a cache entry also says what kind of write it is (`cache_entries.py`).
         return [
-            (key, value, latest if stamp and not key.startswith(CACHE_PREFIXES) else stamp)
+            (key, value, latest if stamp and key not in self.keeps_stamp else stamp)
             for key, value, stamp in writes
         ], removals
 

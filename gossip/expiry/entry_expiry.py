@@ -4,16 +4,13 @@
 This module runs the timer. It works in slices, so even a million entries that expire together block
 the member for only a few milliseconds at a time.
 
-An expired write is *hidden* from readers at once, but is still replicated, and reappears if the
-clock moves back. *Dropping* it deletes it for good, and leaves only its dot. A member whose clock
-is a day ahead must not drop the write: it would replicate the dot alone, and the receivers would
-treat the write as removed. A drop therefore waits for evidence that the time is right:
+An expired write is hidden from readers at once, but is still replicated, and reappears if the clock
+moves back. Dropping it deletes it for good, and leaves only its dot. A member whose clock is a day
+ahead must not drop the write: it would replicate the dot alone, and the receivers would treat the
+write as removed. A drop therefore waits until `ClusterClock` has confirmed the time.
 
-* A time is *confirmed* if the clocks of most members agree with it.
-* A time is *trusted* if it agrees with a clock that has run for ten minutes without a jump.
-
-A *clock step* is a jump of this member's time, or a sleep of its host. After a step, the process
-*corrects* its own earlier writes: it rewrites them with expiry times that give the intended TTL.
+After a jump of its clock or a sleep of its host, a process corrects its own earlier writes: it
+rewrites them with expiry times that give the intended TTL.
 
 A hidden key moves through up to three queues, and leaves them as soon as its writes can be dropped:
 
@@ -22,7 +19,7 @@ A hidden key moves through up to three queues, and leaves them as soon as its wr
 3. `_unconfirmed`: only the confirmation is missing, and is checked periodically.
 
 These waits last up to a minute, so a process that lives for a few seconds would free nothing. The
-writes that a process *inherits*, from its disk or while it catches up, therefore take a shortcut.
+writes that a process inherits, from its disk or while it catches up, therefore take a shortcut.
 They need no grace period once they have expired by the clock of every running member, and their
 retention counts from their expiry time.
 
@@ -42,7 +39,6 @@ from coterie.crdt.core.context import Dot
 from coterie.crdt.core.expiry import EXPIRY_UNIT_NS
 from coterie.crdt.core.fragment import Payload, dot_of
 from coterie.crdt.core.values import is_expiring
-from coterie.crdt.store.cache_entries import CacheEntries
 from coterie.gossip.clock.clock_estimates import MIN_CLOCK_STEP_NS
 from coterie.gossip.clock.cluster_clock import CORRECTION_PERIOD_NS, ClusterClock
 from coterie.gossip.support.timers import Timers
@@ -139,10 +135,8 @@ class EntryExpiry:
         """The clock steps for which `on_clock_change` has been called."""
         self.on_clock_change: Callable[[int], None] = lambda _: None
         """Called after a clock step and before a correction. Set by the expiry of whole values."""
-        self.repairs_caches = True
-        """Whether a drop first calls `CacheEntries.repair`, which may write. `components.py` clears
-        this for an observer, such as a script, which would have to hand off these writes at exit.
-        """
+        self.before_drop: Callable[[bytes], None] = lambda _: None
+        """Called with a key before its expired writes are dropped. The callback may write."""
 
     def reschedule(self, now: int) -> None:
         """Reschedule the expiry timer if the next expiry has changed or the clock was stepped."""
@@ -291,8 +285,7 @@ class EntryExpiry:
     def _drop(self, key: bytes, bounds: ExpiryBounds, *, include_unstable: bool) -> bool:
         """Drop the expired writes of `key` if possible, and return whether none remain."""
         store = self._store
-        if self.repairs_caches:
-            CacheEntries.repair(store, key)
+        self.before_drop(key)
         writes = store.entries.get(key, ())
         certain = min([self._bound_for(dot_of(write), bounds) for write in writes], default=0)
         return store.drop_expired(key, include_unstable=include_unstable, confirmed_ns=certain)

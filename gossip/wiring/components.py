@@ -9,9 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 
 from coterie.crdt import HybridClock, Store
+from coterie.gossip.caches.arbiter import CacheArbiter
+from coterie.gossip.caches.entries import CacheEntries
 from coterie.gossip.clock.clock_estimates import SavedClock
 from coterie.gossip.clock.cluster_clock import ClusterClock
 from coterie.gossip.coordination.elections import Elections
@@ -75,7 +78,6 @@ from coterie.gossip.probing.mtu_check import MtuCheck
 from coterie.gossip.probing.port_unreachable import PortUnreachableMatcher
 from coterie.gossip.probing.prober import Prober
 from coterie.gossip.replication.absences import Absences
-from coterie.gossip.replication.cache_arbiter import CacheArbiter
 from coterie.gossip.replication.failure_notices import FailureNotices
 from coterie.gossip.replication.losses import Losses
 from coterie.gossip.replication.replication import Replication
@@ -228,7 +230,9 @@ class Components:
         store.clock.use_cluster_time(self.clock)
         self.pacer = WorkPacer(store)
         self.entry_expiry = EntryExpiry(self.timers, store, self.clock, self.pacer)
-        self.entry_expiry.repairs_caches = not options.observer
+        # An observer, such as a script, would have to hand off the writes of a repair at its exit.
+        if not options.observer:
+            self.entry_expiry.before_drop = partial(CacheEntries.repair, store)
         self.maps = InternalMaps(store)
 
     def _create_context(self, me: Claim, identity: Identity, options: PeerOptions) -> None:

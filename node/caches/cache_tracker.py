@@ -1,7 +1,7 @@
 """Tracks the framework caches that a node stores, and evicts their entries.
 
 An eviction is an ordinary delete, which frees the space on all members. A full node may have to
-evict before any worker has called it, for example after a restart. Workers therefore *declare* a
+evict before any worker has called it, for example after a restart. Workers therefore declare a
 cache when they write to it, and the node keeps the declaration in a replicated internal map. Each
 `Protection` has its own key there, so that no worker can undo a stricter declaration. A cache
 without any declaration may hold sessions, and is protected entirely.
@@ -21,15 +21,20 @@ import trio
 from coterie.crdt import CrdtError, LWWMap
 from coterie.crdt.core.fragment import STAMP, Entry
 from coterie.crdt.core.keys import decode_key, encode_key
-from coterie.crdt.core.paths import CACHE_PREFIXES, section
-from coterie.crdt.store.cache_entries import TOTALS_SUFFIX, CacheEntries, entry_of_total
+from coterie.crdt.core.paths import section
 from coterie.crdt.store.formats import parse_key
+from coterie.gossip.caches.entries import (
+    CACHE_PREFIXES,
+    TOTALS_SUFFIX,
+    CacheEntries,
+    entry_of_total,
+)
 from coterie.gossip.sharding.names import MAP_PREFIX_BYTES, map_prefix
 from coterie.gossip.sharding.shard_numbers import shard_of
 from coterie.node.caches.cache_reads import ReadReports
+from coterie.node.caches.cache_usage import CacheStatistics, CacheUsage, KeySize
 from coterie.node.concurrency.node_lock import uninterrupted
 from coterie.node.context import NodeContext
-from coterie.node.coordination.cache_usage import CacheStatistics, CacheUsage, KeySize
 from coterie.node.coordination.sharded import ShardedMap
 from coterie.node.data.cache_policy import Protection
 from coterie.node.data.pickle_policy import is_unpickled

@@ -9,8 +9,8 @@ from coterie.adapters import dispatch, shared_values
 from coterie.adapters.operations import sharded_cache
 from coterie.adapters.shared_values import SharedValues
 from coterie.crdt.store.store import DROP_SLICE_LEAVES, MAX_ATOMIC_DROP_LEAVES
+from coterie.node.caches import replicated_cache
 from coterie.node.concurrency import node_lock
-from coterie.node.coordination import replicated_cache
 
 KEYS = [f"key {number:04}" for number in range(2_000)]
 

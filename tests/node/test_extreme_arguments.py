@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from coterie.crdt.types.counter import MAX_COUNTER_TOTAL
+from coterie.node.caches.replicated_cache import ReplicatedCache
 from coterie.node.coordination.presence import MAX_TOPIC_BYTES
-from coterie.node.coordination.replicated_cache import ReplicatedCache
 from coterie.sim.app import SimulatedCluster
 from tests.extreme_values import generate_changes, sample_sizes
 from tests.node.every_call import HANDLES

@@ -149,7 +149,7 @@ def test_clear_that_makes_progress_does_not_time_out(host):
         "if 'coterie-host-agent' in sys.orig_argv:\n"
         "    import time\n"
         "    from coterie.adapters.host_agent import server\n"
-        "    from coterie.node.coordination.replicated_cache import ReplicatedCache\n"
+        "    from coterie.node.caches.replicated_cache import ReplicatedCache\n"
         "    server.MAX_CALL_SECONDS, server.BUSY_CPU_SECONDS = 2, 0.01\n"
         "    def clear(self, clear=ReplicatedCache.clear):\n"
         "        deadline = time.monotonic() + 6\n"

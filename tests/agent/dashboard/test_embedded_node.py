@@ -10,7 +10,7 @@ from coterie.agent import attach
 from coterie.agent.access.tokens import generate_token
 from coterie.agent.diagnosis import shard_checks
 from coterie.agent.diagnosis.findings import Finding
-from coterie.node.coordination.replicated_cache import ReplicatedCache
+from coterie.node.caches.replicated_cache import ReplicatedCache
 from coterie.node.node import Node
 from tests.agent.dashboard.browser import needs_browser
 from tests.node.workers import clean_up

@@ -15,7 +15,7 @@ from coterie.agent.http.metrics import (
 )
 from coterie.cli.demo.cluster import Agent
 from coterie.node import Node
-from coterie.node.coordination.replicated_cache import ReplicatedCache
+from coterie.node.caches.replicated_cache import ReplicatedCache
 from tests.agent.http.calling import http_request
 from tests.agent.http.scraping import families, sample
 from tests.node.trio_nodes import config

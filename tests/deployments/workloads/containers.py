@@ -14,7 +14,7 @@ from coterie.adapters.operations import sessions
 from coterie.adapters.shared_node import _Shared
 from coterie.crdt import GCounter
 from coterie.node import internal_api
-from coterie.node.coordination.replicated_cache import ReplicatedCache
+from coterie.node.caches.replicated_cache import ReplicatedCache
 
 MAX_ITEMS = 56
 """The number of items that fit in a counter."""

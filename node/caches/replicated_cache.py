@@ -1,16 +1,8 @@
 """A cache that is fully replicated to all members. The cache adapters are built on it.
 
-`crdt/store/cache_entries.py` defines the entries, and how concurrent writes combine. This module
-adds the node's lock, eviction, and the requests to a key's *arbiter*.
-
-If two members both missed a key and added it locally, both callers would be told that they had won.
-Two concurrent increments would likewise return the same number. Each key therefore has an arbiter:
-a member, chosen by hashing, that puts these calls in order. If the arbiter does not respond in
-time, the caller decides alone.
-
-An integer is stored as a base and a random token. Each writer keeps the *total* of its increments
-under that token in a second map. The value is the base plus all totals, so increments never
-conflict, and a `put` discards them by choosing a new token.
+`coterie.gossip.caches` defines the entries, and how concurrent writes combine. This module adds the
+node's lock, eviction, and the requests to a key's arbiter. If the arbiter does not respond in time,
+the caller decides alone.
 """
 
 from __future__ import annotations
@@ -33,9 +25,9 @@ from coterie.crdt.core.expiry import MAX_TTL_SECONDS, clamp_ttl, ttl_nanoseconds
 from coterie.crdt.core.keys import after_prefix
 from coterie.crdt.core.mutation_lock import REJECT_IF_REENTRANT, mutator
 from coterie.crdt.core.values import normalise
-from coterie.crdt.store.cache_entries import TOKEN_BYTES, TOTALS_SUFFIX, CacheEntries
+from coterie.gossip.caches.arbiter import AddRequest, Decision, IncrementRequest
+from coterie.gossip.caches.entries import TOKEN_BYTES, TOTALS_SUFFIX, CacheEntries
 from coterie.gossip.member import ALIVE, Claim
-from coterie.gossip.replication.cache_arbiter import AddRequest, Decision, IncrementRequest
 from coterie.node.concurrency.node_lock import reads
 from coterie.node.configuration.durations import NS
 from coterie.node.coordination.handles import runtime_of

@@ -8,10 +8,10 @@ import pytest
 
 from coterie.adapters.operations.caches import _apply
 from coterie.crdt import OverLimit
-from coterie.crdt.store.cache_entries import CacheEntries
+from coterie.gossip.caches.entries import CacheEntries
 from coterie.node import internal_api
-from coterie.node.coordination import replicated_cache
-from coterie.node.coordination.replicated_cache import ReplicatedCache
+from coterie.node.caches import replicated_cache
+from coterie.node.caches.replicated_cache import ReplicatedCache
 from coterie.node.threaded.base import run_in_node_thread
 from tests.node.sharded_cluster import cluster, member, on_peer
 from tests.waiting import until

@@ -2,11 +2,13 @@
 
 from itertools import count
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.crdt import HybridClock, Store
-from coterie.crdt.store.cache_entries import CacheEntries
+from coterie.crdt import HybridClock, LWWMap, Store
+from coterie.crdt.core.paths import section
+from coterie.gossip.caches.entries import CACHE_PREFIXES, CacheEntries
 
 SECOND = 10**9
 
@@ -144,3 +146,29 @@ def test_add_after_a_delete_works_in_a_batch():
         replicas.caches[0].delete("k")
         replicas.add(0, b"value")
     assert replicas.converged_value() == b"value"
+
+
+def test_add_in_a_batch_loses_to_an_earlier_put():
+    replicas = Replicas()
+    replicas.caches[0].put("k", b"put", None)
+    with replicas.stores[1].batch():
+        replicas.add(1, b"added")
+        replicas.caches[1].put("other", b"later", None)
+    assert replicas.converged_value() == b"put"
+
+
+@pytest.mark.parametrize("name", ["settings", "cachelib_options", "django cache"])
+def test_one_of_two_concurrent_batches_wins_whatever_the_name_of_the_map(name):
+    replicas = Replicas()
+    a, b, _ = replicas.stores
+    first, second = a.open(name, LWWMap), b.open(name, LWWMap)
+    with a.batch(), b.batch():
+        first["x"], second["x"], second["y"], first["y"] = "abba"
+    replicas.deliver(1, 0)
+    assert dict(first) == {"x": "a", "y": "a"}
+
+
+def test_map_is_a_cache_only_if_a_whole_word_of_its_name_matches():
+    names = ["cachelib", "cachelib pages", "cachelib_options", "django caches", "agent cachelib 1"]
+    caches = [name for name in names if section(b"", name, LWWMap).startswith(CACHE_PREFIXES)]
+    assert caches == ["cachelib", "cachelib pages", "agent cachelib 1"]

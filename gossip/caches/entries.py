@@ -1,7 +1,7 @@
 """The entries of a replicated cache: a last-writer-wins map with `add`, `touch` and increments.
 
 A value is opaque `bytes`, or an integer that is stored as `[base, token]`. Each replica records the
-*total* of its own increments in a second map, under a key that starts with the token. Concurrent
+total of its own increments in a second map, under a key that starts with the token. Concurrent
 increments therefore never conflict, and a write with a new token discards them all.
 
 The obvious `add` and `touch` read the entry and then write it. Suppose that member A sets a key,
@@ -26,13 +26,19 @@ from typing import NamedTuple
 from coterie.crdt.core.context import Dot
 from coterie.crdt.core.expiry import EXPIRY_UNIT_NS, NO_LIMIT, expiry_time
 from coterie.crdt.core.fragment import PAYLOAD, STAMP, Payload, dot_of
-from coterie.crdt.core.keys import MAX_KEY_BYTES, after_prefix, decode_key, encode_key
-from coterie.crdt.core.paths import CACHE_PREFIXES, section
+from coterie.crdt.core.keys import MAX_KEY_BYTES, after_prefix, decode_key, encode_key, escape
+from coterie.crdt.core.paths import section
 from coterie.crdt.core.values import DELETED, Value, detached, is_expiring, normalise, pack, unpack
+from coterie.crdt.store.formats import parse_key
+from coterie.crdt.store.store import Store
 from coterie.crdt.types.lwwmap import Key, LWWMap
 
-from .formats import parse_key
-from .store import Store
+CACHE_PREFIXES = tuple(
+    escape(encode_key(name)) + end
+    for name in ("cachelib", "django cache", "agent cachelib", "agent django cache")
+    for end in (b"\0\1", b" ")
+)
+"""The key prefixes of the adapters' caches: one of these names, alone or followed by a space."""
 
 TOTALS_SUFFIX = " (added)"
 """Follows the name of a cache in the name of its map of totals."""
@@ -272,9 +278,10 @@ class CacheEntries:
     def _write(self, leaf_key: bytes, versions: Sequence[Version]) -> None:
         """Replace the writes of `leaf_key` with `versions`, which stay concurrent."""
         store = self._store
-        if store.in_batch:
+        if store.open_batch is not None:
             # A batch has a single write for each key.
             versions = [next(filter(self._is_live, versions), versions[0])]
+            store.open_batch.keeps_stamp.add(leaf_key)
         for index, (stamp, value, expires_at) in enumerate(versions):
             payload = value
             if expires_at != NO_LIMIT:

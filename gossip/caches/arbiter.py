@@ -1,14 +1,14 @@
 """Lets one member order the adds and increments of each key of a replicated cache.
 
 If two members that both miss a key each added it, both callers would be told that they had won.
-A caller therefore sends its value to the key's *arbiter*, which rendezvous hashing selects. The
+A caller therefore sends its value to the key's arbiter, which rendezvous hashing selects. The
 arbiter writes the value if it misses the key too, and responds with the dots of the entry. The
 caller waits for those dots, so that its next read or increment finds the winner's value.
 
 The arbiter may still have a value that the caller has just deleted. The caller then receives dots
 that it already knows, and repeats the request with those dots marked as obsolete.
 
-An entry's number is its base value plus each member's *total*, the sum of that member's increments.
+An entry's number is its base value plus the total of each member's increments.
 Two members that increment at the same time would both return the same number. A caller that waits
 therefore has the arbiter store its new total first, and returns the sum that the arbiter sees. The
 request has the total instead of the increment, so the caller can store the same total without
@@ -27,14 +27,13 @@ from coterie.crdt import CausalContext, CrdtError, LWWMap, Store
 from coterie.crdt.core.clock import MAX_TIMESTAMP
 from coterie.crdt.core.context import Dot
 from coterie.crdt.core.values import Value
-from coterie.crdt.store.cache_entries import CacheEntries, Total
 from coterie.crdt.store.formats import INTERNAL
+from coterie.gossip.caches.entries import CacheEntries, Total
 from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.replication.replication import Replication
 from coterie.gossip.rpc import Responder, Rpc
 from coterie.gossip.wire.rpc_kinds import RpcKind
-
-from .replication import Replication
 
 MALFORMED_ERRORS = (ValueError, TypeError, OverflowError, CrdtError, msgpack.UnpackException)
 

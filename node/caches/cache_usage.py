@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from coterie.crdt.core.fragment import PAYLOAD, Entry
 from coterie.crdt.core.values import DELETED, Expired
-from coterie.crdt.store.cache_entries import DJANGO_SESSION_MARK
 from coterie.crdt.types.shard import encoded_value
+from coterie.gossip.caches.entries import DJANGO_SESSION_MARK
 from coterie.node.data.cache_policy import ORDINARY_MARK, Protection
 
 SIZE_BITS = 32
