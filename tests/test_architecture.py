@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ast
 import re
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
@@ -223,3 +225,20 @@ def test_source_and_manual_use_no_retired_word() -> None:
         and (match := RETIRED_WORDS.search(path.read_text("utf-8").replace("_", " ")))
     ]
     assert found == []
+
+
+def test_each_term_is_defined_once_in_the_glossary_or_in_a_package() -> None:
+    """A docstring defines a term by setting it in italics."""
+    root = Path(__file__).parent.parent
+    glossary = (root / "docs/reference/glossary.md").read_text("utf-8")
+    found = [(term, "glossary") for term in re.findall(r"\*\*(.+?)\*\*", glossary)]
+    for module in read(root):
+        if module.package != "tests":
+            text = re.sub(r"`[^`]*`", "", ast.get_docstring(module.tree) or "")
+            terms = re.findall(r"(?<![\w*])\*([^\s*][^*]*)\*(?![\w*])", text)
+            assert not terms or module.path.endswith("__init__.py"), (module.path, terms)
+            found += [(term, module.path) for term in terms]
+    places = defaultdict(list)
+    for term, place in found:
+        places[" ".join(term.lower().split()).removesuffix("s")].append(place)
+    assert {term: each for term, each in places.items() if len(each) > 1} == {}
