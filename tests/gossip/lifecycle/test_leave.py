@@ -9,6 +9,7 @@ import pytest
 from coterie.crdt import CrdtError, LWWMap
 from coterie.crdt.store.formats import INTERNAL
 from coterie.gossip import Peer, Timing
+from coterie.gossip.member import LEFT
 from tests.gossip.virtual_network import SECOND, VirtualNetwork, address_of
 
 
@@ -185,3 +186,18 @@ def test_leave_waits_for_a_partitioned_member_after_the_log_has_overflowed(name,
     net.heal()
     net.until(lambda: leaver.phase == "left", 25)
     assert other.set("s").value == {"x"}
+
+
+@pytest.mark.parametrize("downtime", [2.5, 3.1, 3.5])
+def test_member_that_restarts_late_in_a_leave_gets_time_to_confirm_the_data(downtime) -> None:
+    net = VirtualNetwork(delay=0.001)
+    leaver = net.peer("n0")
+    net.peer("n1", join=[address_of("n0")], recovered={})
+    net.run(5)
+    net.kill("n1")
+    leaver.set("s").add("x")
+    net.leave(leaver)
+    net.run(downtime)
+    net.peer("n1", join=[address_of("n0")], recovered=net.disks["n1"])
+    net.until(lambda: leaver.components.shared.membership.me.state is LEFT, 25)
+    assert leaver.components.handoff.has_confirmed_any("n1")
