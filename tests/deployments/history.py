@@ -104,7 +104,7 @@ def _patch_product(history: History) -> Iterator[None]:
     thresholds = draw_thresholds(Random(f"thresholds {history.seed}"))
     replacements = {
         "node.concurrency.worker_threads.run_in_thread": run_inline,
-        "node.coordination.replicated_cache.token_bytes": Random(history.seed).randbytes,
+        "node.caches.replicated_cache.token_bytes": Random(history.seed).randbytes,
         **(thresholds if history.setup.is_small else {}),
     }
     with ExitStack() as patches:
