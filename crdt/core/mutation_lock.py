@@ -87,10 +87,6 @@ class MutationLock:
         """Call `method`, which creates no update, on `value` under the lock."""
         return self.change(method, value)
 
-    def reenter(self, call: DeferredCall) -> Any:
-        """Defer `call`, which has interrupted a critical section of its own thread."""
-        return self.defer(call)
-
     def defer(self, call: DeferredCall) -> Any:
         """Defer `call` until the interrupted mutation finishes, and return a placeholder result.
 

@@ -156,7 +156,7 @@ class Lanes:
         """The recorded lanes that this process owns, besides `_default_lane`."""
         self._unchecked: dict[str, None] = {}
         """Lanes whose records have changed, or name this process while it is still catching up."""
-        self._claims: dict[str, PendingTakeover] = {}
+        self._takeovers: dict[str, PendingTakeover] = {}
         self._requests: deque[LaneRequest] = deque()
         self._is_caught_up = False
         """Whether this process has the cluster's data, which it needs to take over lanes."""
@@ -187,7 +187,7 @@ class Lanes:
         """Whether a lane is being transferred to this process."""
         # A member has agreed to a request, but this process does not use the granted lane yet.
         is_granted = "granted" in self._timers and self.writer.lane == self._default_lane
-        return bool(self._is_requesting or is_granted or self._claims or self._unchecked)
+        return bool(self._is_requesting or is_granted or self._takeovers or self._unchecked)
 
     @property
     def _needs_lane(self) -> bool:
@@ -214,10 +214,10 @@ class Lanes:
     def _check_ownership(self) -> None:
         """Take or give up the lanes in `_unchecked`, according to their records."""
         for lane in [*self._unchecked]:
-            record, takeover = self._records.get(lane), self._claims.get(lane)
+            record, takeover = self._records.get(lane), self._takeovers.get(lane)
             if record is None or record.owner != self._store.replica:
                 # The lane is parked, belongs to another process, or has competing records.
-                self._claims.pop(lane, None)
+                self._takeovers.pop(lane, None)
                 self._disown(lane)
             elif lane in self._owned:
                 pass
@@ -243,7 +243,7 @@ class Lanes:
         self._owned[lane] = None
         if writer_id := parse_writer_id(record.writer_id):
             self.writer.writer_ids.setdefault(lane, writer_id)
-        self._claims.pop(lane, None)
+        self._takeovers.pop(lane, None)
         if self._wants_lane and not record.is_spare:
             # This process has requested or taken over the lane. It switches even if it has already
             # incremented in its default lane, which is then abandoned.
@@ -448,11 +448,11 @@ class Lanes:
     def _take_over_for_requests(self, now: int) -> bool:
         """Take over the needed lanes, and return whether a request can get one."""
         needed_here = 1 if self._needs_lane else 0
-        while len(self._claims) < len(self._requests) + needed_here:
+        while len(self._takeovers) < len(self._requests) + needed_here:
             if not self._take_over_parked_lane(now):
                 break
         # An unchecked lane may be one that this process is about to own.
-        incoming_lanes = self._claims.keys() | self._unchecked.keys()
+        incoming_lanes = self._takeovers.keys() | self._unchecked.keys()
         return len(incoming_lanes) > needed_here
 
     def hand_off_all(self, successor: Claim | None, recent: Iterable[str]) -> None:
@@ -490,7 +490,7 @@ class Lanes:
         lane, record = lanes[0], self._records[lanes[0]]
         self._write(lane, record._replace(owner=self._store.replica))
         dot, _ = self._map.versions(lane)[0]
-        self._claims[lane] = PendingTakeover(dot, {*record.acceptors})
+        self._takeovers[lane] = PendingTakeover(dot, {*record.acceptors})
         self._flush(now)
         for acceptor in record.acceptors:
             self._request_confirmation(lane, acceptor, RETRY_INTERVAL_NS, now)
@@ -502,7 +502,7 @@ class Lanes:
         `_on_confirmation` receives the response, or None if there is none. It repeats the request
         after `backoff` until the acceptor confirms or the takeover ends.
         """
-        takeover = self._claims.get(lane)
+        takeover = self._takeovers.get(lane)
         if takeover is None:
             return
         member = self._members_by_directory().get(acceptor)
@@ -537,7 +537,7 @@ class Lanes:
     def _on_confirmation(
         self, lane: str, acceptor: str, backoff: int, body: bytes | None, now: int
     ) -> None:
-        takeover = self._claims.get(lane)
+        takeover = self._takeovers.get(lane)
         if takeover is not None and body == YES:
             takeover.unconfirmed.discard(acceptor)
             self._unchecked[lane] = None

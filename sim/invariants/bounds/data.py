@@ -114,7 +114,7 @@ def _counters(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "counter lanes to check", len(lanes._unchecked), scale.keys
     yield "lanes with erased parts", len(lanes.writer.erased), scale.keys
     yield "counter lane records", len(lanes._records), scale.keys
-    yield "counter lane claims", len(lanes._claims), scale.keys
+    yield "counter lane takeovers", len(lanes._takeovers), scale.keys
     yield "replicas with inherited rights", len(rights._inherited), scale.replicas
     yield "adopted replicas", len(rights._adopted), scale.replicas
     yield "heirs of replicas", len(rights._heirs), scale.replicas
