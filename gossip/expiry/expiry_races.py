@@ -33,6 +33,8 @@ class ExpiryRaces:
     def __init__(self, timers: Timers, store: Store) -> None:
         self._timers = timers.scope(ExpiryRaces)
         self._store = store
+        self._watched: dict[str, int] = {}
+        """For each name with an upcoming deadline, the local counter when that deadline arrived."""
         self._expired: OrderedDict[str, tuple[int, range]] = OrderedDict()
         """When to forget each name, and the counters of the local updates under its deadline."""
         self.unscheduled: dict[str, range] = {}
@@ -42,10 +44,22 @@ class ExpiryRaces:
         self._queried: set[str] = set()
         """The remembered names for which `ttl` has returned None."""
 
-    def on_expired(self, name: str, known_after: int) -> None:
-        """Record an expiry. The deadline arrived after the local update `known_after`."""
-        counters = range(known_after + 1, self._store.context.last(self._store.replica) + 1)
-        self.unscheduled[name] = counters[-MAX_RACING_UPDATES:]
+    def watch(self, name: str, local_counter: int) -> None:
+        """Record that `name` has received a deadline after the local update `local_counter`."""
+        self._watched[name] = local_counter
+
+    def unwatch(self, name: str) -> None:
+        self._watched.pop(name, None)
+
+    def is_watching(self, name: str) -> bool:
+        return name in self._watched
+
+    def on_expired(self, name: str) -> None:
+        """Remember which local updates were made under the deadline of `name`, if it is watched."""
+        if name in self._watched:
+            last = self._store.context.last(self._store.replica)
+            counters = range(self._watched.pop(name) + 1, last + 1)
+            self.unscheduled[name] = counters[-MAX_RACING_UPDATES:]
 
     def run_pending(self, now: int) -> None:
         """Start the time for which the latest expiries are remembered."""

@@ -32,7 +32,7 @@ class Departures:
         self._on_lost = on_lost
         self._diskless: dict[str, Inventory] = {}
         """The inventory of each running participant that has data and no data directory."""
-        self._orphaned: dict[str, int] = {}
+        self._possibly_lost: dict[str, int] = {}
         """For each member that has stopped, a bitmap of its shards that no member is known to have.
         Announcements can lag, so a loss is certain only when a shard has to be rebuilt.
         """
@@ -46,7 +46,7 @@ class Departures:
         for name, inventory in self._diskless.items():
             if name not in running or inventories[name].epoch != inventory.epoch:
                 written = inventory.shards & ~inventory.empty
-                self._orphaned[name] = self._orphaned.get(name, 0) | written
+                self._possibly_lost[name] = self._possibly_lost.get(name, 0) | written
         if self._once_sufficient != all_shards() and self._placement.knows_participants:
             self._once_sufficient |= all_shards() & ~self._placement.insufficiently_replicated()
         self._diskless = {
@@ -55,17 +55,19 @@ class Departures:
             if inventory.has_data and not has_disk(running[name].extensions)
         }
         available = union(inventory.shards for inventory in inventories.values())
-        remaining = {name: shards & ~available for name, shards in self._orphaned.items()}
-        self._orphaned = {name: shards for name, shards in remaining.items() if shards}
+        remaining = {name: shards & ~available for name, shards in self._possibly_lost.items()}
+        self._possibly_lost = {name: shards for name, shards in remaining.items() if shards}
 
     def on_rebuilt(self, shard_id: int, *, has_writes: bool) -> None:
         """Report the members that had the last complete replicas of a shard that was rebuilt."""
         if has_writes and not has_shard(self._once_sufficient, shard_id):
             # A new cluster's first writes reach all holders before their replicas are complete.
             return
-        owners = [name for name, shards in self._orphaned.items() if has_shard(shards, shard_id)]
-        for name in owners:
-            del self._orphaned[name]
+        names = [
+            name for name, shards in self._possibly_lost.items() if has_shard(shards, shard_id)
+        ]
+        for name in names:
+            del self._possibly_lost[name]
             claim = self._membership.get(name)
             # With `force-leave`, an operator has accepted the loss.
             if claim is None or claim.state is not LEFT or not claim.accuser:

@@ -34,7 +34,7 @@ optionally the time for which the originator should wait for replicas that serve
 confirmed the write yet.
 """
 SUPERSEDED = 2
-"""Followed by the timestamp for a retry to exceed, and optionally whether the value is parked."""
+"""Followed by the timestamp for a retry to exceed, and optionally whether the value was kept."""
 STORE_FULL = 3
 """Followed by the reason."""
 UNCERTAIN = 4
@@ -52,7 +52,7 @@ class WriteRequest(NamedTuple):
     shard: int
     key: bytes
     value: bytes | None
-    """The encoded value, b"" for a delete, or None to use the parked value."""
+    """The encoded value, b"" for a delete, or None to use the kept value."""
     expires_at: int
     """The expiry time by the originator's clock, in tenths of a second, or 0 for no TTL."""
     stamp: int

@@ -37,7 +37,7 @@ def _name_expiry(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "names with hidden writes", len(store.hidden.names), len(store.timed_names)
     yield "names with deadlines", len(store.timed_names), timed_names
     yield "upcoming deadlines", len(expiry._names.upcoming), timed_names
-    yield "arrivals of deadlines", len(expiry._known_after), timed_names
+    yield "arrivals of deadlines", len(expiry._races._watched), timed_names
     yield "names to hide", len(expiry._to_hide.times), timed_names
     yield "expired names", len(expiry._names.expired), timed_names
     yield "names to remove", len(expiry._removals._next_steps.times), timed_names

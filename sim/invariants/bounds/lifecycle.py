@@ -105,4 +105,3 @@ def _absences(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "absences to publish", len(absences.unpublished), len(absences._known)
     yield "failure notices", len(failure_notices._names), scale.keys
     yield "absent directories", len(absences._known), MAX_MEMBERS
-    yield "absence start times", len(absences._noticed_at), MAX_MEMBERS

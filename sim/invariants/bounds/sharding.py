@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from coterie.gossip import Peer
 from coterie.gossip.clock.cluster_clock import MAX_CLOCK_STEPS
-from coterie.gossip.sharding.executor import MAX_PARKED_BYTES, MIN_PARKED_BYTES
+from coterie.gossip.sharding.executor import MAX_KEPT_BYTES, MIN_KEPT_BYTES
 from coterie.gossip.sharding.operation_history import MAX_REMEMBERED_OPERATIONS
 from coterie.gossip.sharding.replica_lookup import MAX_WAITING_REQUESTS
 from coterie.gossip.sharding.shard_numbers import SHARDS
@@ -32,7 +32,7 @@ def _placement(peer: Peer, scale: Scale) -> Iterator[Size]:
     departures = peer.rebalancer._departures
     placement = peer.rebalancer.placement
     announcements = placement.announcements
-    yield "members with orphaned shards", len(departures._orphaned), scale.members
+    yield "members with possibly lost shards", len(departures._possibly_lost), scale.members
     yield "shard holders without a disk", len(departures._diskless), scale.members
     yield "members with shards", len(placement.statuses), scale.members
     yield "running members with shards", len(placement.running), scale.members
@@ -85,5 +85,5 @@ def _writes(peer: Peer) -> Iterator[Size]:
     yield "shards with local writes", len(peer.shard_coordinator.reader.own_writes), SHARDS
     yield "IDs of atomic operations", len(executor.history._by_id), len(executor.history._records)
     yield "writes with lagging replicas", len(executor._replicator._lagging), MAX_LAGGING_WRITES
-    yield "parked values", len(executor._parked), MAX_PARKED_BYTES // MIN_PARKED_BYTES
+    yield "kept values", len(executor._kept_values), MAX_KEPT_BYTES // MIN_KEPT_BYTES
     yield "atomic operations", len(executor.history._records), MAX_REMEMBERED_OPERATIONS

@@ -35,7 +35,7 @@ def buffers_with(peer, text):
     stack = [
         *roots,
         peer.shard_coordinator.reader.own_writes,
-        peer.shard_coordinator._executor._parked,
+        peer.shard_coordinator._executor._kept_values,
     ]
     stack.append(peer.shard_coordinator._executor.history)
     seen, found = {id(peer.store.clock), id(rpc._transport)}, []
@@ -94,7 +94,9 @@ def test_stray_replica_with_a_concurrent_write_is_erased():
         on_peer(
             stray, lambda peer: peer.rebalancer.replicas.write(shard_of(key), key, "Main", 2**62)
         )
-        on_peer(stray, lambda peer: peer.shard_coordinator._executor._parked.update(w=pack("Main")))
+        on_peer(
+            stray, lambda peer: peer.shard_coordinator._executor._kept_values.update(w=pack("Main"))
+        )
         assert nodes[0].erase("people", "ann").complete
         assert not any(on_peer(node, lambda peer: buffers_with(peer, "Main")) for node in nodes)
 
