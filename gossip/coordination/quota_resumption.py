@@ -120,7 +120,7 @@ class QuotaResumption:
         try:
             self._record = QuotaRecord(*unpack(saved, tuples=True)) if saved else None
             """The record that this process has yet to resume."""
-            self._claims = dict[str, tuple[int, bytes, int]](
+            self._reservations = dict[str, tuple[int, bytes, int]](
                 unpack(reservations) if reservations else {}
             )
             """Each name's latest reservation, as (record epoch, process replica, process epoch)."""
@@ -134,7 +134,7 @@ class QuotaResumption:
         """The epoch of each acceptor's process that is being asked."""
         self.has_work = persistence.is_durable
         """Whether `run_pending` must be called at the end of each `Peer` call."""
-        rpc.handlers[RpcKind.QUOTA_RESERVATION] = self._on_claim
+        rpc.handlers[RpcKind.QUOTA_RESERVATION] = self._on_reservation
 
     # Saving.
 
@@ -256,7 +256,9 @@ class QuotaResumption:
             periods.append(Period(record.idle_since, self._quotas.embargo_end() + 1))
         return periods
 
-    def _on_claim(self, caller: Claim, body: bytes, _: int, respond: Responder, now: int) -> None:
+    def _on_reservation(
+        self, caller: Claim, body: bytes, _: int, respond: Responder, now: int
+    ) -> None:
         """Agree to a reservation once it is saved, unless an earlier reservation conflicts."""
         try:
             name, epoch, replicas = unpack(body, tuples=True)
@@ -265,12 +267,12 @@ class QuotaResumption:
             return
         if name not in self._quotas.names:
             return
-        record_epoch, last_replica, last_epoch = self._claims.get(name, (-1, b"", 0))
-        continues_claim = epoch == record_epoch and last_replica in replicas
+        record_epoch, last_replica, last_epoch = self._reservations.get(name, (-1, b"", 0))
+        is_continuation = epoch == record_epoch and last_replica in replicas
         is_newer = epoch > record_epoch and epoch >= last_epoch
-        if continues_claim or is_newer:
-            self._claims[name] = reservation
-            self._persistence.save_quota_claims(pack(self._claims))
+        if is_continuation or is_newer:
+            self._reservations[name] = reservation
+            self._persistence.save_quota_reservations(pack(self._reservations))
             self._persistence.when_durable(partial(respond, pack(self._idle())), now)
         else:
             respond(REFUSED, now)

@@ -20,7 +20,7 @@ from coterie.gossip.sharding.placement import Placement, union
 from coterie.gossip.sharding.shard_numbers import all_shards
 from coterie.gossip.timing import SECOND
 
-from .announced_data import HOLDER_TIMEOUT_NS
+from .announced_data import SOURCE_TIMEOUT_NS
 
 UNCOMMITTED_WAIT_NS = 8 * SECOND
 """How long to wait for an unresponsive process whose committed data the driver can read."""
@@ -41,7 +41,7 @@ class LocalSources:
         """Wait for `processes`, and with `shares_directory` for the driver to read their disks."""
         self.unresponsive = [*processes]
         self.has_unread_directories = shares_directory
-        self._deadline = now + (UNCOMMITTED_WAIT_NS if shares_directory else HOLDER_TIMEOUT_NS)
+        self._deadline = now + (UNCOMMITTED_WAIT_NS if shares_directory else SOURCE_TIMEOUT_NS)
 
     def discard(self, addresses: Collection[Address]) -> None:
         """Stop waiting for the processes at `addresses`, which have responded or exited."""

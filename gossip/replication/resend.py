@@ -12,7 +12,7 @@ from coterie.crdt import CausalContext, Store
 from coterie.crdt.core.context import Span
 from coterie.gossip.member import Claim
 from coterie.gossip.outbox import Outbox
-from coterie.gossip.transport.send_queue import EXPRESS_LANE
+from coterie.gossip.transport.send_queue import EXPRESS_CHANNEL
 from coterie.gossip.wire.messages import Delta, DeltaEnd, encode
 
 from .fragments import context_request
@@ -36,4 +36,4 @@ def resend_updates(store: Store, outbox: Outbox, member: Claim, dots: CausalCont
     fragments = store.encode_messages(keys, outbox.max_fragment_bytes, is_recent=True)
     frames = [encode(Delta(NO_SESSION, DeltaEnd.DONE, fragment)) for _, fragment in fragments]
     frames.append(encode(context_request(store)))
-    outbox.transport.transfer(member, frames, lane=EXPRESS_LANE)
+    outbox.transport.transfer(member, frames, channel=EXPRESS_CHANNEL)

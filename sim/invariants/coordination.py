@@ -86,12 +86,18 @@ class CoordinationChecker:
             elif term < earlier and peer.store.context.covers(claim):
                 detail = f"{term} of {name!r} is older than {earlier}, which the leader had seen"
                 self._report(Rule.UNIQUE_TERMS, host.name, now, detail)
-        self._terms_by_election.setdefault(name, []).append(IssuedTerm(term, candidacy.claim_dot))
+        self._terms_by_election.setdefault(name, []).append(
+            IssuedTerm(term, candidacy.proposal_dot)
+        )
         # Every process that the leader lists must have seen the term before the leader acts.
         listed = {replica_name(claim.extensions) for claim in peer.components.membership.others()}
         for other in self._hosts:
             store = other.process.store if other.running else None
-            if store and store.replica in listed and not store.context.covers(candidacy.claim_dot):
+            if (
+                store
+                and store.replica in listed
+                and not store.context.covers(candidacy.proposal_dot)
+            ):
                 detail = f"{other.name} has not seen {term} of {name!r}"
                 self._report(Rule.TERM_CONFIRMED, host.name, now, detail)
 

@@ -5,7 +5,7 @@ nodes, minus any expelled nodes. With `heal_all`, all nodes are selected whateve
 links, disks, clocks and processes of the core are healed. The remaining nodes are cut off
 permanently, and applications stop writing. The core then has `settle` seconds to become ready and
 to agree on membership, secrets and data. Otherwise, the violation lists the remaining differences.
-The core gets `HOLDER_TIMEOUT_NS` more if none of its nodes is ready and one of them is waiting for
+The core gets `SOURCE_TIMEOUT_NS` more if none of its nodes is ready and one of them is waiting for
 the data of a node that was cut off.
 
 Some documented states need an operator, such as a node that is configured with a removed secret. If
@@ -26,7 +26,7 @@ from coterie.crdt import CausalContext
 from coterie.gossip import Peer
 from coterie.gossip.coordination import services
 from coterie.gossip.identity import member_id
-from coterie.gossip.lifecycle.announced_data import HOLDER_TIMEOUT_NS
+from coterie.gossip.lifecycle.announced_data import SOURCE_TIMEOUT_NS
 from coterie.gossip.members.seed_watch import BEACON_INTERVAL_NS, POLL_INTERVAL_NS
 from coterie.sim.environment.byzantine import stop_garbling
 from coterie.sim.environment.event_queue import SECOND
@@ -62,8 +62,8 @@ def settle(sim: Simulation, seconds: float, *, heal_all: bool = False) -> list[s
         return core  # Every selected node has been expelled.
     problem = wait_for_convergence(sim, core, seconds)
     if problem is not None and is_waiting_for_lost_data(sim, core):
-        seconds += HOLDER_TIMEOUT_NS / SECOND
-        problem = wait_for_convergence(sim, core, HOLDER_TIMEOUT_NS / SECOND)
+        seconds += SOURCE_TIMEOUT_NS / SECOND
+        problem = wait_for_convergence(sim, core, SOURCE_TIMEOUT_NS / SECOND)
     if problem is not None and restart_misconfigured(sim, core):
         problem = wait_for_convergence(sim, core, seconds)
     if problem is not None and remove_lost_shard_holders(sim, core):

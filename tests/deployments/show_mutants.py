@@ -88,8 +88,8 @@ MUTANTS = {
         "pass",
     ),
     "old-copy-resumes-quota-again": Bug(
-        "gossip.coordination.quota_resumption:QuotaResumption._on_claim",
-        "continues_claim or is_newer",
+        "gossip.coordination.quota_resumption:QuotaResumption._on_reservation",
+        "is_continuation or is_newer",
         "True",
     ),
     # Unequal hosts.
@@ -114,7 +114,7 @@ MUTANTS = {
     ),
     # Outages during a leave.
     "leaver-ignores-failed-members": Bug(
-        "gossip.lifecycle.handoff:Handoff.is_still_needed", "self.unreachable_members(now)", "False"
+        "gossip.lifecycle.handoff:Handoff.may_lack_data", "self.unreachable_members(now)", "False"
     ),
     "leaver-abandons-its-shards": Bug(
         "gossip.lifecycle.shard_wait:should_wait_for_shards",

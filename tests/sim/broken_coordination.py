@@ -57,9 +57,9 @@ def leader_ignores_later_terms(patch):
 
 def terms_use_the_wall_clock(patch):
     """Take terms from the wall clock, regardless of the terms already seen."""
-    original = Elections._claim
+    original = Elections._propose
 
-    def claim(self, candidacy, now):
+    def propose(self, candidacy, now):
         clock, tick = self._store.clock, type(self._store.clock).tick
         try:
             type(clock).tick = lambda self, after=0: self.wall()
@@ -67,7 +67,7 @@ def terms_use_the_wall_clock(patch):
         finally:
             type(clock).tick = tick
 
-    patch.setattr(Elections, "_claim", claim)
+    patch.setattr(Elections, "_propose", propose)
 
 
 def never_refreshes_owners(patch):

@@ -115,9 +115,9 @@ def resumes_quota_with_a_majority(patch: Any) -> None:
     patch.setattr(QuotaResumption, "_on_agreed", patched)
 
 
-def forgets_quota_claims(patch: Any) -> None:
-    """Keep the claims to saved quotas only in memory."""
-    patch.setattr(Persistence, "save_quota_claims", lambda self, record: None)
+def forgets_quota_reservations(patch: Any) -> None:
+    """Keep the reservations of saved quotas only in memory."""
+    patch.setattr(Persistence, "save_quota_reservations", lambda self, record: None)
 
 
 _RATE_COUNTER_TESTS = "tests/gossip/coordination/test_rate_counters.py::"
@@ -136,6 +136,6 @@ CAUGHT_BY = {
     reopens_past_windows: _BORROWING_TESTS + "test_discarded_window_is_never_reused",
     resumes_quota_with_a_majority: _RESUMPTION_TESTS
     + "test_one_acceptor_refuses_old_copies_of_all_other_directories[False]",
-    forgets_quota_claims: _RESUMPTION_TESTS
+    forgets_quota_reservations: _RESUMPTION_TESTS
     + "test_one_acceptor_refuses_old_copies_of_all_other_directories[True]",
 }

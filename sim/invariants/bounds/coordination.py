@@ -15,6 +15,7 @@ from coterie.gossip.coordination.quota_borrowing import (
 )
 from coterie.gossip.coordination.quota_grants import MAX_QUOTA_WINDOWS
 from coterie.gossip.coordination.rate_counters import MAX_COUNTED_KEYS, MAX_PUBLISHED_KEYS
+from coterie.gossip.member import MAX_MEMBERS
 from coterie.sim.invariants.bounds.scale import Scale, Size
 
 
@@ -79,11 +80,9 @@ def _exact_limits(peer: Peer) -> Iterator[Size]:
     yield "windows with evicted shares", len(exact_limits._evicted), MAX_EVICTED_WINDOWS
     yield "periods of discarded promises", len(quotas._discarded._periods), MAX_PERIODS
     yield "periods of discarded shares", len(exact_limits._discarded._periods), MAX_PERIODS
-    yield (
-        "acceptors of saved quotas",
-        len(peer.components.quota_resumption._agreed),
-        len(quotas.names),
-    )
+    resumption = peer.components.quota_resumption
+    yield "acceptors of saved quotas", len(resumption._agreed), len(quotas.names)
+    yield "reservations of saved quotas", len(resumption._reservations), MAX_MEMBERS
     yield "windows with granted quotas", len(quotas._promised), MAX_QUOTA_WINDOWS
     yield "windows with quota ballots", len(quotas._ballots), MAX_QUOTA_WINDOWS
     yield "quota shares", len(exact_limits._shares), MAX_TRACKED_SHARES

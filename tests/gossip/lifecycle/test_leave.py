@@ -157,7 +157,7 @@ def test_confirmation_ends_when_its_member_restarts() -> None:
     handoff.poll(goal, net.now)
     net.perform_effects(leaver)
     net.run(1)
-    assert not handoff.is_still_needed(goal, net.now)
+    assert not handoff.may_lack_data(goal, net.now)
 
     net.kill("n1")
     restarted = net.peer("n1", join=[address_of("n0")])
@@ -165,7 +165,7 @@ def test_confirmation_ends_when_its_member_restarts() -> None:
     while leaver.components.shared.membership.get("n1").epoch != epoch:
         net.step()
     assert not restarted.set("s")
-    assert handoff.is_still_needed(goal, net.now)
+    assert handoff.may_lack_data(goal, net.now)
 
 
 @pytest.mark.parametrize("name", ["map", INTERNAL + "map"], ids=["application", "internal"])

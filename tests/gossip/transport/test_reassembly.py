@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from coterie.gossip.transport import transport
 from coterie.gossip.transport.receiver import Receiver
-from coterie.gossip.transport.send_queue import BULK_LANE, CHUNK_HEADER_BYTES, LANES, Transfer
+from coterie.gossip.transport.send_queue import BULK_CHANNEL, CHANNELS, CHUNK_HEADER_BYTES, Transfer
 from coterie.gossip.wire.envelope import Dropped
 from coterie.gossip.wire.messages import (
     MAX_CHUNKS,
@@ -48,7 +48,7 @@ def announcement(name, count=1):
     data = frame(Claims((claim(name),)))
     size = -(-len(data) // count)
     return [
-        Chunk(BULK_LANE, index, count, data[index * size : (index + 1) * size])
+        Chunk(BULK_CHANNEL, index, count, data[index * size : (index + 1) * size])
         for index in range(count)
     ]
 
@@ -91,11 +91,15 @@ def test_late_duplicate_does_not_restart_a_frame():
 @pytest.mark.parametrize(
     "chunks",
     [
-        [Chunk(BULK_LANE, 0, 0, b"")],
-        [Chunk(BULK_LANE, 1, 1, b"x")],
-        [Chunk(BULK_LANE, MAX_CHUNKS - 1, 3, b"x")],
-        [Chunk(BULK_LANE, 0, 3, b"x"), Chunk(BULK_LANE, 2, 3, b"y"), Chunk(BULK_LANE, 1, 3, b"z")],
-        [Chunk(len(LANES), 0, 1, b"x")],
+        [Chunk(BULK_CHANNEL, 0, 0, b"")],
+        [Chunk(BULK_CHANNEL, 1, 1, b"x")],
+        [Chunk(BULK_CHANNEL, MAX_CHUNKS - 1, 3, b"x")],
+        [
+            Chunk(BULK_CHANNEL, 0, 3, b"x"),
+            Chunk(BULK_CHANNEL, 2, 3, b"y"),
+            Chunk(BULK_CHANNEL, 1, 3, b"z"),
+        ],
+        [Chunk(len(CHANNELS), 0, 1, b"x")],
     ],
 )
 def test_inconsistent_chunks_are_ignored_and_the_next_frame_arrives(chunks):
@@ -168,7 +172,7 @@ def test_incomplete_frames_use_bounded_memory(net, monkeypatch):
     senders = [net.friend(peer, f"p{number}") for number in range(4)]
     for index in range(6):
         for sender in senders:
-            sender.streams(peer, Chunk(BULK_LANE, index, MAX_CHUNKS, bytes(40)))
+            sender.streams(peer, Chunk(BULK_CHANNEL, index, MAX_CHUNKS, bytes(40)))
             receivers = peer.components.transport._receivers.values()
             assert 0 < sum(receiver.partial_bytes for receiver in receivers) <= 400
 

@@ -14,8 +14,8 @@ from coterie.gossip.timing import MILLISECOND, SECOND, Timing
 from coterie.gossip.transport.congestion import INITIAL_WINDOW_BYTES
 from coterie.gossip.transport.receiver import Receiver
 from coterie.gossip.transport.send_queue import (
-    BULK_LANE,
-    EXPRESS_LANE,
+    BULK_CHANNEL,
+    EXPRESS_CHANNEL,
     MAX_UNRELIABLE_BYTES,
     SendQueue,
     Transfer,
@@ -54,8 +54,8 @@ class Link:
         )
         self._random, self._events, self._order = Random(seed), [], count()
 
-    def transfer(self, *messages, lane=BULK_LANE):
-        transfer = Transfer([*map(encode, messages)], CAPACITY, lane=lane)
+    def transfer(self, *messages, channel=BULK_CHANNEL):
+        transfer = Transfer([*map(encode, messages)], CAPACITY, channel=channel)
         self.sender.queue.add_transfer(transfer)
         return transfer
 
@@ -199,7 +199,7 @@ def test_express_transfer_overtakes_a_large_frame():
     link = Link()
     link.transfer(message(1, 500_000))
     link.run(0.03)
-    link.transfer(message(2, 5000), lane=EXPRESS_LANE)
+    link.transfer(message(2, 5000), channel=EXPRESS_CHANNEL)
     link.run()
     assert link.delivered == [message(2, 5000), message(1, 500_000)]
 
