@@ -33,8 +33,8 @@ from .push_receiver import PushReceiver
 from .push_sender import PushSender
 from .range_sync_client import RangeSyncClient
 from .range_sync_server import RangeSyncServer
+from .request_ids import RequestIds
 from .resend import resend_updates
-from .sessions import SessionNumbers
 from .stability import Stability
 
 
@@ -90,13 +90,13 @@ class Replication:
         self.name_expiry = NameExpiry(shared, store, maps, entry_expiry, self._is_catching_up)
 
         # Transfers of data, and their acknowledgments.
-        self._sessions = attach(SessionNumbers(shared))
+        self._request_ids = attach(RequestIds(shared))
         self._merge_buffer = MergeBuffer(store)
         self._push_sender = attach(
             PushSender(shared, store, self.progress, self._on_writes_collected)
         )
         self.range_sync_client = attach(
-            RangeSyncClient(shared, store, self._sessions.allocate, self._on_range_sync_done)
+            RangeSyncClient(shared, store, self._request_ids.allocate, self._on_range_sync_done)
         )
         self.range_sync_server = attach(RangeSyncServer(shared, store))
         self._pull_client = attach(
@@ -105,7 +105,7 @@ class Replication:
                 store,
                 rpc,
                 self.range_sync_client,
-                self._sessions.allocate,
+                self._request_ids.allocate,
                 self._pruner.start,
             )
         )
@@ -144,7 +144,7 @@ class Replication:
             shared,
             store,
             commits=commits,
-            sessions=self._sessions,
+            request_ids=self._request_ids,
             contexts=self.contexts,
             merge_buffer=self._merge_buffer,
             pull_client=self._pull_client,

@@ -16,7 +16,7 @@ from coterie.gossip.transport.send_queue import EXPRESS_CHANNEL
 from coterie.gossip.wire.messages import Delta, DeltaEnd, encode
 
 from .fragments import context_request
-from .sessions import NO_SESSION
+from .request_ids import NO_REQUEST_ID
 
 MAX_RESENT_DOTS = 256
 """Maximum number of dots to resend, starting with the newest. The member pulls the rest."""
@@ -34,6 +34,6 @@ def resend_updates(store: Store, outbox: Outbox, member: Claim, dots: CausalCont
         if (key := store.log.get(replica, {}).get(counter)) is not None:
             keys[key] = (*keys.get(key, ()), (replica, counter, counter))
     fragments = store.encode_messages(keys, outbox.max_fragment_bytes, is_recent=True)
-    frames = [encode(Delta(NO_SESSION, DeltaEnd.DONE, fragment)) for _, fragment in fragments]
+    frames = [encode(Delta(NO_REQUEST_ID, DeltaEnd.DONE, fragment)) for _, fragment in fragments]
     frames.append(encode(context_request(store)))
     outbox.transport.transfer(member, frames, channel=EXPRESS_CHANNEL)

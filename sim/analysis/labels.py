@@ -319,7 +319,7 @@ def describe_message(message: wire.Message) -> str:
             + (f" (incarnation {claim.incarnation})" if claim.incarnation else "")
             for claim in message.claims
         )
-    if isinstance(message, wire.Delta) and message.session:
+    if isinstance(message, wire.Delta) and message.request_id:
         return f"requested data updates{DELTA_ENDINGS.get(message.end, '')}"
     return MESSAGE_LABELS[type(message)].text.format(message)
 

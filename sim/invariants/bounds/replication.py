@@ -49,7 +49,7 @@ def _repair(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "open pulls", len(replication._pull_client._pulls), scale.members
     yield "pull streams", len(replication._pull_server._streams), scale.members
     yield "range sync streams", len(replication.range_sync_server._slices), scale.members
-    yield "pull sessions", len(replication._sessions._latest_sessions), scale.members
+    yield "request IDs", len(replication._request_ids._latest_request_ids), scale.members
     yield "messages without a baseline", len(replication.baselines._deferred), MAX_DEFERRED_MESSAGES
     yield "range sync requests", len(replication.range_sync_client._requests), MAX_OPEN_REQUESTS
 

@@ -141,7 +141,7 @@ def test_compacted_response_to_another_process_is_ignored():
     friend = net.friend(peer)
     friend.sends(peer, Delta(0, DeltaEnd.DONE, source.store.summary()))
     net.run(0.15)
-    pull = friend.take_received(Pull)[-1]._replace(session=2**40)
+    pull = friend.take_received(Pull)[-1]._replace(request_id=2**40)
     response = pull_responses.choose_response(source.store, pull, CausalContext())
     friend.streams(peer, *response.next_slice(1000).deltas)
     assert not peer.map("m")

@@ -224,8 +224,8 @@ def test_range_sync_records_batches_after_running_out_of_attempts():
         assert peer.store.range_merger.completed_syncs == 0
         net.run(0.001)
         (fetch,) = friend.take_received(RangeRequest)
-        friend.sends(peer, RangeData(fetch.session, 0, 0, b"", b"m", b"", old))
-        friend.sends(peer, RangeData(fetch.session, 1, 0, b"m", b"", b"", new))
+        friend.sends(peer, RangeData(fetch.request_id, 0, 0, b"", b"m", b"", old))
+        friend.sends(peer, RangeData(fetch.request_id, 1, 0, b"m", b"", b"", new))
     assert peer.store.range_merger.completed_syncs == 1
     assert peer.store.batches.global_dependencies(peer.store.context) == [("a", 4, 4), ("b", 5, 5)]
 
@@ -237,7 +237,7 @@ def test_range_sync_does_not_restart_for_updates_that_the_server_is_missing():
     seen = encode(STORE, Fragment({}, known, batches=[("a", 4, 4), ("b", 9, 9)]))
     net.run(0.001)
     (fetch,) = friend.take_received(RangeRequest)
-    friend.sends(peer, RangeData(fetch.session, 1, 0, b"", b"", b"", seen))
+    friend.sends(peer, RangeData(fetch.request_id, 1, 0, b"", b"", b"", seen))
     assert peer.store.range_merger.completed_syncs == 1
     assert peer.store.batches.global_dependencies(peer.store.context) == [
         ("a", 4, 4),
@@ -290,8 +290,8 @@ def test_repeated_hash_request_keeps_its_progress(monkeypatch):
     peer.map("m").update({f"{number:05}": 1 for number in range(40)})
     net.run(0.1)
     ends = [*peer.store.key_index.bounds(1, 100), b""]
-    for session in range(1, 20):
-        friend.sends(peer, RangeHashRequest(session, pack_bounds(ends), bytes(8 * len(ends))))
+    for request_id in range(1, 20):
+        friend.sends(peer, RangeHashRequest(request_id, pack_bounds(ends), bytes(8 * len(ends))))
         net.run(0.005)
     assert friend.take_received(RangeHashResponse)
 

@@ -94,7 +94,7 @@ def test_every_row_in_the_package_is_checked_once() -> None:
         ("cached large tags", "membership.tags._large_tags"),
         ("large tags to fetch", "membership.tags.missing"),
         ("leave acks", "leave._notices._acknowledged"),
-        ("pull sessions", "replication._sessions._latest_sessions"),
+        ("request IDs", "replication._request_ids._latest_request_ids"),
         ("event stream starts", "broadcasts._stream_starts"),
         ("events from unknown origins", "broadcasts._unknown_origin_events"),
     ],

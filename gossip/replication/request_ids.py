@@ -1,7 +1,5 @@
 """Numbers the requests of pulls and range syncs, so that responses can be matched with them.
 
-The wire format calls the number `session`. It is unrelated to the sessions of the encryption.
-
 A small request triggers a large response, so a replayed request could be used for amplification.
 Each request therefore has a higher number than its sender's previous one, and is served only once.
 """
@@ -11,22 +9,22 @@ from __future__ import annotations
 from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
 
-NO_SESSION = 0
+NO_REQUEST_ID = 0
 """The number of a `Pull` that asks only for a causal context, and of a `Delta` that is pushed."""
 
-REPLAY_WINDOW_SESSIONS = 1024
+REPLAY_WINDOW_REQUEST_IDS = 1024
 """How many of a member's most recent request numbers count as replays: minutes' worth for the
 busiest member. Older numbers are accepted, because otherwise a single forged pull with a huge
 number would lock out the real member forever.
 """
 
 
-class SessionNumbers:
+class RequestIds:
     """Numbers this member's requests, and detects replays of other members' requests."""
 
     def __init__(self, shared: PeerContext) -> None:
         self._last_allocated = shared.random.stream("replication").getrandbits(32)
-        self._latest_sessions: dict[str, tuple[int, int]] = {}
+        self._latest_request_ids: dict[str, tuple[int, int]] = {}
         """The epoch and the latest request number of each requester."""
 
     def allocate(self) -> int:
@@ -34,14 +32,14 @@ class SessionNumbers:
         self._last_allocated += 1
         return self._last_allocated
 
-    def accept(self, sender: Claim, session: int) -> bool:
+    def accept(self, sender: Claim, request_id: int) -> bool:
         """Record a request from `sender`, or return False if the request is a replay."""
-        epoch, latest = self._latest_sessions.get(sender.name, (sender.epoch, 0))
-        if epoch == sender.epoch and latest - REPLAY_WINDOW_SESSIONS < session <= latest:
+        epoch, latest = self._latest_request_ids.get(sender.name, (sender.epoch, 0))
+        if epoch == sender.epoch and latest - REPLAY_WINDOW_REQUEST_IDS < request_id <= latest:
             return False
-        self._latest_sessions[sender.name] = (sender.epoch, session)
+        self._latest_request_ids[sender.name] = (sender.epoch, request_id)
         return True
 
     def forget(self, name: str) -> None:
         """Discard the request number of a member that is gone or has restarted."""
-        self._latest_sessions.pop(name, None)
+        self._latest_request_ids.pop(name, None)
