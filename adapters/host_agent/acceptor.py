@@ -24,6 +24,7 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from selectors import EVENT_READ, DefaultSelector
 from threading import Event, Lock, Thread, current_thread
+from traceback import format_exception
 from typing import Any, NamedTuple
 
 from coterie.adapters.host_agent import files
@@ -265,9 +266,9 @@ class Acceptor:
                 return
         except BlockingIOError:
             return
-        except Exception:  # noqa: BLE001  # the worker has disconnected, or it is no worker
+        except Exception as error:  # noqa: BLE001  # `_drop` logs the error
             self._selector.unregister(connection.sock)
-            self.connections.discard(connection)
+            self._drop(connection, error)
         else:
             self._selector.unregister(connection.sock)
             self._ready.put((connection, message))
@@ -321,12 +322,23 @@ class Acceptor:
                     if not self._ready.empty() or len(self._threads) > MAX_STAYING_THREADS:
                         break
                     message = connection.receive()
-        except Exception:  # noqa: BLE001  # the worker has disconnected, or it is no worker
-            self.connections.discard(connection)
+        except Exception as error:  # noqa: BLE001  # `_drop` logs the error
+            self._drop(connection, error)
         else:
             connection.waiting_since = None
             self._returned.append(connection)
             self._wake_leader()
+
+    def _drop(self, connection: Connection, error: Exception) -> None:
+        """Forget `connection`, and log `error` unless the worker has merely disconnected."""
+        self.connections.discard(connection)
+        if not isinstance(error, ConnectionError):
+            # A log record with the exception would keep the connection open through its frames.
+            log.error(
+                "closing the connection of a worker after an unexpected error\n%s",
+                "".join(format_exception(error)).rstrip(),
+                extra=log_event("host_agent.connection_failed", "reason"),
+            )
 
     def _wake_leader(self) -> None:
         with suppress(OSError):
