@@ -7,9 +7,10 @@ looked up at import, and each function says what happens if its part is missing.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
-from operator import methodcaller
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from operator import attrgetter, methodcaller
 from typing import Any
 from weakref import WeakSet, WeakValueDictionary
 
@@ -59,6 +60,44 @@ def forget_idle_worker_threads() -> None:
     """
     with suppress(AttributeError):
         trio._core._thread_cache.THREAD_CACHE._idle_workers.clear()
+
+
+def take_unsent_tls_bytes(stream: trio.SSLStream[Any]) -> bytes:
+    """Return the bytes that `stream` has encrypted but not sent, or b"" if trio hides them."""
+    with suppress(AttributeError):
+        return stream._outgoing.read()
+    return b""
+
+
+@contextmanager
+def deterministic_scheduler(generator: object, error_type: type[Exception]) -> Iterator[None]:
+    """Make `generator` alone decide the order of trio's tasks, or raise `error_type`.
+
+    Both parts must be replaced. A test may appear to work without the flag, because
+    `import hypothesis` and pytest-trio set it for the whole process.
+    """
+    parts = {"_ALLOW_DETERMINISTIC_SCHEDULING": True, "_r": generator}
+    originals = {name: _scheduler_part(name, error_type) for name in parts}
+    try:
+        vars(trio._core._run).update(parts)
+        yield
+    finally:
+        vars(trio._core._run).update(originals)
+
+
+def run_queue(error_type: type[Exception]) -> deque[trio.lowlevel.Task]:
+    """Return the queue of the current run's runnable tasks, or raise `error_type`."""
+    return _scheduler_part("GLOBAL_RUN_CONTEXT.runner.runq", error_type)  # type: ignore[no-any-return]
+
+
+def _scheduler_part(path: str, error_type: type[Exception]) -> Any:
+    try:
+        return attrgetter(f"_core._run.{path}")(trio)
+    except AttributeError:
+        raise error_type(
+            f"cannot simulate nodes with trio {trio.__version__} (it lacks trio._core._run.{path});"
+            " try: upgrade coterie, or install an earlier release of trio"
+        ) from None
 
 
 def run_asyncio_handle(handle: Any) -> None:

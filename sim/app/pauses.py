@@ -7,12 +7,13 @@ expire meanwhile, and datagrams wait in its socket.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Hashable
 from contextvars import ContextVar
 
 import trio
-from trio._core._run import GLOBAL_RUN_CONTEXT
+
+from coterie.node.concurrency.private_apis import run_queue
+from coterie.sim.errors import SimError
 
 current_process: ContextVar[Hashable] = ContextVar("coterie.pausable process", default=None)
 """Identifies the process of the running task. The tasks that it starts inherit the value."""
@@ -32,19 +33,15 @@ class Pauses(trio.abc.Instrument):
         """Run no further task whose `current_process` is `process`."""
         self._held.setdefault(process, [])
         trio.lowlevel.add_instrument(self)
-        for task in [*_run_queue()]:
+        for task in [*run_queue(SimError)]:
             self.task_scheduled(task)
 
     def resume(self, process: Hashable) -> None:
         """Let the tasks of `process` run again, if it is paused."""
-        _run_queue().extend(self._held.pop(process, ()))
+        run_queue(SimError).extend(self._held.pop(process, ()))
 
     def task_scheduled(self, task: trio.lowlevel.Task) -> None:
         """Hold `task` back if its process is paused."""
         if (held := self._held.get(task.context.get(current_process))) is not None:
-            _run_queue().remove(task)
+            run_queue(SimError).remove(task)
             held.append(task)
-
-
-def _run_queue() -> deque[trio.lowlevel.Task]:
-    return GLOBAL_RUN_CONTEXT.runner.runq

@@ -1,5 +1,6 @@
 """Tests that the private parts of Python and trio still work, and that trio's may be missing."""
 
+import ssl
 import subprocess
 import sys
 import threading
@@ -12,6 +13,7 @@ import trio
 
 from coterie.node import BlockingNode
 from coterie.node.concurrency import private_apis
+from coterie.sim import SimError, app
 from tests.node.threaded_nodes import config, in_child
 
 
@@ -81,7 +83,7 @@ def remove_from_trio(monkeypatch, path):
     """Make the attribute at `path` below `trio._core` disappear, except for trio's own code."""
 
     def copy_without(owner, name, *rest):
-        attributes = {key: getattr(owner, key) for key in dir(owner) if not key.startswith("__")}
+        attributes = {key: getattr(owner, key) for key in dir(owner)}
         part = attributes.pop(name)
         return SimpleNamespace(**attributes, **{name: copy_without(part, *rest)} if rest else {})
 
@@ -90,11 +92,13 @@ def remove_from_trio(monkeypatch, path):
 
 def test_import_needs_no_private_part_of_trio():
     program = """
-import sys, trio
-for name in "_thread_cache", "_entry_queue":
+import sys, trio.testing
+for name in "_thread_cache", "_entry_queue", "_run":
     delattr(trio._core, name)
     sys.modules[f"trio._core.{name}"] = None
 from coterie import BlockingNode
+from coterie.sim.app import run
+import coterie.agent.access.certificates
 """
     subprocess.run([sys.executable, "-c", program], check=True)
 
@@ -123,3 +127,31 @@ async def test_token_without_a_lock_is_left_alone(parts):
     before = repr(token)
     await private_apis.protect_entry_queue(token)
     assert repr(token) == before
+
+
+async def test_tls_stream_without_its_buffer_has_no_unsent_bytes():
+    transport, _ = trio.testing.memory_stream_pair()
+    stream = trio.SSLStream(transport, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), server_side=True)
+    stream._outgoing.write(b"alert")
+    assert private_apis.take_unsent_tls_bytes(stream) == b"alert"
+    del stream._outgoing
+    assert private_apis.take_unsent_tls_bytes(stream) == b""
+
+
+@pytest.mark.parametrize(
+    "path", ["_run", "_run._ALLOW_DETERMINISTIC_SCHEDULING", "_run._r", "_run.GLOBAL_RUN_CONTEXT"]
+)
+def test_simulation_fails_at_the_start_without_a_part_of_the_scheduler(path, monkeypatch):
+    async def main():
+        pytest.fail("the program has started")
+
+    remove_from_trio(monkeypatch, path)
+    with pytest.raises(SimError, match=f"trio {trio.__version__} .*{path}.*try: upgrade coterie"):
+        app.run(main)
+
+
+def test_simulation_fails_at_the_start_without_the_run_queue(monkeypatch):
+    remove_from_trio(monkeypatch, "_run.GLOBAL_RUN_CONTEXT")
+    private_apis.trio._core._run.GLOBAL_RUN_CONTEXT = SimpleNamespace(runner=SimpleNamespace())
+    with pytest.raises(SimError, match="runq"):
+        app.run(trio.sleep, 1)
