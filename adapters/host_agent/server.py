@@ -32,9 +32,9 @@ from coterie.adapters.operations import OPERATIONS, is_long, is_quick
 from coterie.adapters.operations.mirror import Mirror
 from coterie.adapters.shared_node import SharedNode, started_node
 from coterie.node import internal_api
+from coterie.node.driver.caller_commits import CallerCommits, Need
 from coterie.node.errors import DiskError, NodeError
 from coterie.node.logs.events import event_of
-from coterie.node.writes.caller_commits import CallerCommits, Need
 
 MAX_CALL_SECONDS = 60.0
 """How long a call gets signs of life. Afterward the worker times out, in case the node hangs."""

@@ -46,8 +46,8 @@ class CommitScheduler:
         self._store = store
         self._persistence = persistence
         self.is_disk_busy = False
-        """A driver may set this while it cannot start another commit. Changes then stay in the
-        store, where later writes replace them. Such a driver calls `emit` before each commit.
+        """Whether the driver cannot start another commit. Changes then stay in the store, where
+        later writes replace them.
         """
         self._commit_at: int | None = None
         """When the delayed changes are due. None if no change is known to be delayed."""
@@ -96,6 +96,16 @@ class CommitScheduler:
         elif self.is_disk_busy and now >= self._next_coalesce_at:
             self._next_coalesce_at = now + COALESCE_INTERVAL_NS
             self._persistence.coalesce(self._store)
+
+    def on_commit_queued(self) -> None:
+        """Hold back further records. A driver that calls this calls `emit` before each commit."""
+        self.is_disk_busy = True
+
+    def on_commit_end(self, now: int, *, is_disk_busy: bool, is_running: bool) -> None:
+        """Emit the records that were held back during a commit, or schedule them for later."""
+        self.is_disk_busy = is_disk_busy
+        if self.has_unsaved:
+            self.finish_step(now, is_running=is_running)
 
     def commit_by(self, deadline: int) -> None:
         """Make the unsaved changes due no later than `deadline`."""

@@ -99,7 +99,7 @@ class Driver:
         self.sock = sock
         self.undelivered: Counter[str] = Counter()
         """The number of datagrams that could not be sent or delivered, by error name."""
-        self._disk = disk
+        self.disk = disk
         if disk is not None:
             disk.attach(self)
             peer.commits.expect_confirmations()
@@ -134,7 +134,7 @@ class Driver:
     def is_saved(self) -> bool:
         """Whether all the data that the peer had when it became ready is on disk."""
         count = self._save_count_when_ready
-        return self._disk is None or (count is not None and self._disk.has_saved(count))
+        return self.disk is None or (count is not None and self.disk.has_saved(count))
 
     @property
     def has_effects(self) -> bool:
@@ -378,15 +378,15 @@ class Driver:
             if not effects:
                 break
             effect = effects[0]
-            if isinstance(effect, Persist) and self._disk is not None:
+            if isinstance(effect, Persist) and self.disk is not None:
                 # Save before dequeuing, so that an error cannot lose the records.
-                self._save(self._disk, effect)
+                self._save(self.disk, effect)
             effects.popleft()
             if isinstance(effect, Transmit):
                 self.transmit(effect)
             elif not isinstance(effect, Persist):
                 self._on_effect(effect)
-        disk = self._disk
+        disk = self.disk
         if self._save_count_when_ready is None and disk is not None and self.peer.readiness.ready:
             self._save_count_when_ready = disk.request_commit()
         if self.peer.address != self._logged_address:
@@ -439,13 +439,13 @@ class Driver:
 
     def _save(self, disk: Disk, effect: Persist) -> None:
         disk.save(effect.records)
-        self.peer.commits.is_disk_busy = True
+        self.peer.commits.on_commit_queued()
         self.expect_commit(effect)
 
     def expect_commit(self, effect: Persist) -> None:
         """Confirm `effect` once the records that the disk has received so far are durable."""
-        if effect.needs_confirmation and self._disk is not None:
-            self._awaiting_save.append(self._disk.save_count)
+        if effect.needs_confirmation and self.disk is not None:
+            self._awaiting_save.append(self.disk.save_count)
 
     def has_unsaved(self) -> bool:
         """Return whether the peer has records that it has not emitted."""
@@ -462,12 +462,13 @@ class Driver:
         self.flushes.allow_immediate_flush()
 
     def _confirm_commits(self, now: int) -> None:
-        disk = self._disk
+        disk = self.disk
         assert disk is not None, "a commit without a disk"
         while self._awaiting_save and disk.has_saved(self._awaiting_save[0]):
             self._awaiting_save.popleft()
             self.peer.confirm_persisted(now)
-        self.peer.commits.is_disk_busy = not disk.has_saved(disk.save_count)
-        if self.has_unsaved():
-            # Emit the records that were held back during the commit, or schedule them for later.
-            self.peer.commits.finish_step(now, is_running=self.peer.phase == "running")
+        self.peer.commits.on_commit_end(
+            now,
+            is_disk_busy=not disk.has_saved(disk.save_count),
+            is_running=self.peer.phase == "running",
+        )

@@ -22,11 +22,11 @@ from coterie.adapters.operations.mirror import Mirror
 from coterie.adapters.shared_node import _Shared
 from coterie.node import internal_api
 from coterie.node.coordination.handles import runtime_of
+from coterie.node.driver import caller_commits
 from coterie.node.errors import CallTimeout, DiskError, NodeError
 from coterie.node.operations import write_acks
 from coterie.node.storage.disk import Disk
 from coterie.node.threaded.base import run_in_node_thread
-from coterie.node.writes import caller_commits
 from tests.adapters.host_agent.hosts import kill
 from tests.node.threaded_nodes import config
 from tests.waiting import eventually, until

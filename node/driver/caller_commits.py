@@ -22,9 +22,10 @@ from typing import TypeVar
 import trio
 
 from coterie.gossip import Persist
-from coterie.node.concurrency.node_lock import SharedNodeLock, uninterrupted
+from coterie.node.concurrency.node_lock import NodeLock, SharedNodeLock, uninterrupted
 from coterie.node.configuration.durations import NS
-from coterie.node.context import NodeContext
+from coterie.node.driver.driver import Driver
+from coterie.node.messaging import Messaging
 
 T = TypeVar("T")
 
@@ -49,10 +50,18 @@ class Need(IntEnum):
 class CallerCommits:
     """Applies calls and commits in their caller's thread, during one run of a threaded node."""
 
-    def __init__(self, runtime: NodeContext, *, needs_remote_disk: bool) -> None:
-        self._runtime, self._needs_remote_disk = runtime, needs_remote_disk
-        self._driver, self._disk = runtime.driver, runtime.disk
-        self._peer = runtime.driver.peer
+    def __init__(
+        self,
+        driver: Driver,
+        lock: NodeLock,
+        messaging: Messaging,
+        accepts_calls: Callable[[], bool],
+        *,
+        needs_remote_disk: bool,
+    ) -> None:
+        self._driver, self._peer, self._disk = driver, driver.peer, driver.disk
+        self._lock, self._messaging = lock, messaging
+        self._accepts_calls, self._needs_remote_disk = accepts_calls, needs_remote_disk
         self._clock = trio.lowlevel.current_clock()
         self._thread: int | None = None
         """The thread that is inside `call`."""
@@ -68,9 +77,8 @@ class CallerCommits:
         Returns:
             None, without calling `function`, if the node is busy, starting or not alone.
         """
-        lock = self._runtime.lock
-        assert isinstance(lock, SharedNodeLock)
-        return lock.try_call(lambda: self._call(function), LOCK_TIMEOUT_SECONDS)
+        assert isinstance(self._lock, SharedNodeLock)
+        return self._lock.try_call(lambda: self._call(function), LOCK_TIMEOUT_SECONDS)
 
     def _call(self, function: Callable[[], T]) -> tuple[T, Need] | None:
         peer = self._peer
@@ -88,7 +96,7 @@ class CallerCommits:
         return result, self._need if has_written and self._disk is not None else Need.NOTHING
 
     def _is_alone(self) -> bool:
-        is_running = self._peer.phase == "running" and self._runtime.accepts_calls
+        is_running = self._peer.phase == "running" and self._accepts_calls()
         return is_running and not self._peer.components.membership.others()
 
     def defer_wait(self, *, commit: bool) -> bool:
@@ -105,7 +113,7 @@ class CallerCommits:
         Raises:
             DiskError: The commit has failed, which stops the node.
         """
-        disk, lock = self._disk, self._runtime.lock
+        disk, lock = self._disk, self._lock
         if disk is None or not lock.read(CallerCommits._borrow_disk, self):
             return False
         try:
@@ -134,11 +142,11 @@ class CallerCommits:
             self._driver.flushes.request()
         if not self._is_catching_up:
             self._is_catching_up = True
-            self._runtime.lock.call_soon(self._start_catching_up)
+            self._lock.call_soon(self._start_catching_up)
 
     def _start_catching_up(self) -> None:
         # Without a nursery, the node is stopping, and its last commit syncs everything.
-        if (nursery := self._runtime.messaging.nursery) is not None:
+        if (nursery := self._messaging.nursery) is not None:
             nursery.start_soon(self._catch_up)
 
     async def _catch_up(self) -> None:

@@ -1,1 +1,0 @@
-"""Sends and commits the application's writes without waiting for the driver."""
