@@ -7,6 +7,7 @@ same figures.
 from __future__ import annotations
 
 import cProfile
+import math
 from inspect import isawaitable
 from itertools import count
 from operator import gt
@@ -16,7 +17,9 @@ import pytest
 import trio
 
 from coterie import Node
+from coterie.node.concurrency import starvation
 from coterie.sim.app import SimulatedCluster, run
+from coterie.sim.app.history import History
 from tests.scaling.dimensions import DIMENSIONS
 from tests.scaling.operations import NOT_MEASURED, OPERATIONS, WHOLE_STORE_OPERATIONS
 
@@ -51,6 +54,14 @@ class Cost(NamedTuple):
 
 
 NOISE = Cost(calls=50, later_calls=1000, sent_bytes=300)
+
+
+@pytest.fixture(autouse=True)
+def _count_only_the_operations(monkeypatch):
+    # The starvation guard runs at intervals of real time, and so more often on a busy host.
+    monkeypatch.setattr(starvation, "WINDOW_SECONDS", math.inf)
+    # The simulator reads the whole counter after each increment, to explain a failed run.
+    monkeypatch.setattr(History, "attach", lambda *_: None)
 
 
 class Service:
