@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
+import pytest
 
 from tests.waiting import until
 
@@ -105,6 +106,10 @@ class Example:
                 process.send_signal(by)
         for process in processes:
             assert process.wait(WAIT_TIMEOUT_SECONDS) == 0, self.log
+        # A member waits only briefly for acks, so it can exit before a busy observer has read its
+        # announcement. Without an announcement, the member would stay listed as failed.
+        with suppress(pytest.fail.Exception):
+            until(lambda: all(member.state == "left" for member in self._others()))
         states = {member.name: member.state for member in self._others()}
         assert {*states.values()} == {"left"}, f"{states}\n{self.log}"
 

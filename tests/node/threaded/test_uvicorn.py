@@ -44,7 +44,7 @@ def test_node_started_at_import_leaves_on_sigterm(tmp_path, workers):
                 next(served)
             server.terminate()
             server.communicate(timeout=30)
-        assert states() == ["left"] * int(workers)
+        until(lambda: states() == ["left"] * int(workers))
     clean_up(application)
 
 
