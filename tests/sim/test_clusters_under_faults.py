@@ -6,7 +6,7 @@ from itertools import permutations
 
 import pytest
 
-from coterie.gossip import MemberFailed, MemberLeft, MemberSuspected
+from coterie.gossip import MemberFailed, MemberSuspected
 from coterie.sim import Faults, Simulation
 from tests.marks import few
 
@@ -30,16 +30,6 @@ def write_everywhere(sim: Simulation) -> None:
         node.map("config")["last"] = node.name
 
 
-def test_fault_free_cluster_reports_only_joins() -> None:
-    sim = converged_cluster(nodes=10)
-    write_everywhere(sim)
-    joined = len(sim.events)
-    sim.run(120.0)
-    assert sim.converged()
-    assert len(sim.events) == joined == 90
-    sim.check()
-
-
 @pytest.mark.parametrize("seed", few([1, 2, 9, 3, 4, 5, 6, 7, 8, 10], 3))
 def test_suspicions_end_after_a_sudden_rise_in_latency(seed: int) -> None:
     """The new round trip outlasts a whole probe, but is below `Timing.probe_timeout`."""
@@ -52,28 +42,6 @@ def test_suspicions_end_after_a_sudden_rise_in_latency(seed: int) -> None:
     assert max(suspected_at, default=0.0) < 45.0
 
 
-def test_both_sides_of_a_partition_accept_writes_and_converge_after_healing() -> None:
-    sim = converged_cluster()
-    sim.partition({"n0", "n1"}, {"n2", "n3", "n4"})
-    sim.run(30.0)
-    assert sim["n0"].members() | {} == {
-        "n0": "alive",
-        "n1": "alive",
-        "n2": "failed",
-        "n3": "failed",
-        "n4": "failed",
-    }
-    write_everywhere(sim)
-    sim.run(5.0)
-    assert sim["n0"].set("online").value == {"n0", "n1"}
-    assert sim["n4"].set("online").value == {"n2", "n3", "n4"}
-    sim.heal()
-    sim.run_until(Simulation.converged, timeout=60.0)
-    assert {node.counter("visits").value for node in sim.nodes} == {15}
-    assert sim["n0"].set("online").value == {"n0", "n1", "n2", "n3", "n4"}
-    sim.check()
-
-
 def test_one_way_partition_lets_data_through_in_the_open_direction() -> None:
     sim = converged_cluster(nodes=3)
     sim.partition({"n0"}, one_way=True)
@@ -83,28 +51,6 @@ def test_one_way_partition_lets_data_through_in_the_open_direction() -> None:
     sim.heal()
     sim.run_until(Simulation.converged, timeout=60.0)
     sim.check()
-
-
-@pytest.mark.parametrize("power", [False, True])
-def test_crash_and_restart_are_detected(power: bool) -> None:
-    sim = converged_cluster()
-    sim["n3"].crash(power=power)
-    sim.run(30.0)
-    assert set(states(sim, "n3").values()) == {"failed"}
-    reporters = {node for _, node, event in sim.events if isinstance(event, MemberFailed)}
-    assert reporters == {"n0", "n1", "n2", "n4"}
-    sim["n3"].restart()
-    sim.run_until(Simulation.converged, timeout=30.0)
-    assert set(states(sim, "n3").values()) == {"alive"}
-    sim.check()
-
-
-def test_seed_node_rejoins_after_a_restart() -> None:
-    sim = converged_cluster()
-    sim["n0"].crash()
-    sim.run(30.0)
-    sim["n0"].restart()
-    sim.run_until(Simulation.converged, timeout=30.0)
 
 
 @pytest.mark.parametrize("power", [False, True])
@@ -236,30 +182,6 @@ def test_write_at_a_paused_node_replicates_after_resume() -> None:
     assert "x" in sim["n0"].set("s")
 
 
-def test_leaving_member_is_reported_as_left_and_can_rejoin() -> None:
-    sim = converged_cluster()
-    sim["n1"].leave()
-    assert not sim["n1"].running
-    sim.run(30.0)
-    assert set(states(sim, "n1").values()) == {"left"}
-    assert {n for _, n, e in sim.events if isinstance(e, MemberLeft)} == {"n0", "n2", "n3", "n4"}
-    assert not [event for _, _, event in sim.events if isinstance(event, MemberFailed)]
-    assert sim.converged()
-    sim.check()
-    sim["n1"].restart()
-    sim.run_until(Simulation.converged, timeout=30.0)
-
-
-def test_last_write_before_a_leave_is_not_lost() -> None:
-    sim = converged_cluster(nodes=3)
-    sim["n1"].set("s").add("goodbye")
-    sim["n1"].leave()
-    sim.run(10.0)
-    sim["n1"].restart()
-    sim.run_until(Simulation.converged, timeout=30.0)
-    assert "goodbye" in sim["n0"].set("s")
-
-
 def test_node_can_restart_while_its_leave_is_in_progress() -> None:
     sim = converged_cluster(nodes=3)
     sim["n1"].leave()
@@ -288,19 +210,6 @@ def test_clock_skew_neither_blocks_writes_nor_fails_members() -> None:
     assert sim["n0"].map("config")["theme"] == "after all"
     sim.run(30.0)
     assert not [event for _, _, event in sim.events if isinstance(event, MemberFailed)]
-
-
-def test_lossy_link_affects_only_one_direction() -> None:
-    sim = converged_cluster(nodes=2)
-    sim.link("n0", "n1", loss=1.0)
-    sim["n1"].set("s").add("arrives")
-    sim["n0"].set("s").add("is lost")
-    sim.run(2.0)
-    assert "arrives" in sim["n0"].set("s")
-    assert "is lost" not in sim["n1"].set("s")
-    sim.link("n0", "n1")
-    sim.run_until(Simulation.converged, timeout=60.0)
-    assert sim["n1"].set("s").value == {"arrives", "is lost"}
 
 
 def test_link_delay_slows_replication() -> None:

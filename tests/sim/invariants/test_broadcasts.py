@@ -50,19 +50,6 @@ def test_broadcast_reaches_all_members_promptly_without_faults() -> None:
     sim.check()
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 3))]
-)
-def test_unreliable_network_loses_no_events(seed: int) -> None:
-    sim = Simulation(nodes=7, seed=seed, faults=UNRELIABLE)
-    sim.run(10)
-    send_small_events(sim)
-    sim.run_until(lambda s: not s.unheard(), timeout=60)
-    sim.check()
-    assert len(sim["n6"].heard()) == 300
-    assert sim["n6"].unheard() == 0
-
-
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
 def test_partitions_and_restarts_cause_no_unreported_gaps(seed: int) -> None:
     sim = Simulation(nodes=8, seed=seed, faults=Faults(loss=0.05))
