@@ -53,7 +53,6 @@ def send_request(port, responses):
         return False
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.long
 def test_limits_hold_while_workers_are_killed(server, port):

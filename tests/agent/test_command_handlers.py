@@ -153,7 +153,6 @@ def agent(tmp_path_factory):
     agent.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topic", "payload", "answer"),
     [
@@ -184,7 +183,6 @@ def test_query_response_is_command_output(agent, topic, payload, answer):
     assert agent.query(topic, payload) == answer
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("topic", "length"), [("too long", 798), ("long", 588895)])
 def test_oversized_output_returns_error(agent, topic, length):
     answer = agent.query(topic)
@@ -194,19 +192,16 @@ def test_oversized_output_returns_error(agent, topic, length):
     until(lambda: f"for the query '{topic}' from solo printed {length} bytes" in agent.log)
 
 
-@pytest.mark.slow
 def test_script_without_shebang_returns_hint(agent):
     assert "#!/bin/sh" in agent.query("no first line")["error"]
 
 
-@pytest.mark.slow
 def test_background_child_keeps_running_and_does_not_delay_response(agent):
     child = agent.query("child")
     assert is_running(child)
     os.kill(int(child), signal.SIGKILL)
 
 
-@pytest.mark.slow
 def test_missing_commands_are_logged_at_startup(agent):
     before = agent.log.partition("ready:")[0]
     absent = agent.directory / "nowhere"
@@ -216,7 +211,6 @@ def test_missing_commands_are_logged_at_startup(agent):
     assert before.count("on_query") == 2
 
 
-@pytest.mark.slow
 def test_commands_can_be_set_in_config_file(start, tmp_path):
     file = tmp_path / "coterie.toml"
     file.write_text("[on_query]\nsum = 'expr 1 + 2'\n[on_event]\ndeploy = 'tee received'\n")
@@ -226,7 +220,6 @@ def test_commands_can_be_set_in_config_file(start, tmp_path):
     until(lambda: agent.read("received") == "now")
 
 
-@pytest.mark.slow
 def test_command_can_call_its_agent(agent):
     agent.event("visit", None)
     with Client(agent.http) as client:
@@ -234,7 +227,6 @@ def test_command_can_call_its_agent(agent):
         assert client.get("v1", "counters", "visits")["value"] == 5
 
 
-@pytest.mark.slow
 def test_queries_and_events_from_other_members_run_commands(start):
     responder = start(
         "responder", "--on-query=who=printenv COTERIE_ORIGIN", "--on-event=deploy=tee -a received"
@@ -245,7 +237,6 @@ def test_queries_and_events_from_other_members_run_commands(start):
     until(lambda: responder.read("received") == 'one\n{"two": 2}\nthree')
 
 
-@pytest.mark.slow
 def test_events_of_one_topic_run_sequentially_in_order(agent):
     agent.event("step", *(f"{number}\n" for number in range(30)))
     agent.event("other", None)
@@ -254,7 +245,6 @@ def test_events_of_one_topic_run_sequentially_in_order(agent):
     assert agent.read("received") == "".join(f"{number}\n" for number in range(30))
 
 
-@pytest.mark.slow
 def test_events_are_dropped_and_counted_when_queue_is_full(start, tmp_path):
     (tmp_path / "a").mkdir()
     os.mkfifo(tmp_path / "a" / "gate")
@@ -274,7 +264,6 @@ def test_events_are_dropped_and_counted_when_queue_is_full(start, tmp_path):
     until(lambda: agent.read("received") == "first\n" + "more\n" * MAX_QUEUED_EVENTS)
 
 
-@pytest.mark.slow
 def test_hung_command_is_killed_with_its_children_and_blocks_no_other_topic(start, tmp_path):
     (tmp_path / "a").mkdir()
     # The script exits on SIGTERM, but its child ignores the signal and needs SIGKILL.
@@ -294,7 +283,6 @@ def test_hung_command_is_killed_with_its_children_and_blocks_no_other_topic(star
     )
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="child subreapers require Linux")
 def test_agent_as_pid_1_reaps_children_of_killed_commands(start):
     pipeline = "--on-query=hang=sh -c 'sleep 60 | sleep 61'"
@@ -306,14 +294,12 @@ def test_agent_as_pid_1_reaps_children_of_killed_commands(start):
     assert subprocess.run(command, capture_output=True, text=True, check=False).stdout == ""
 
 
-@pytest.mark.slow
 def test_command_is_terminated_when_query_times_out(agent):
     assert agent.query("over", timeout=1) is None
     until(lambda: not is_running(agent.read("pid").strip()))
     until(lambda: "was ended, because the query is over" in agent.log)
 
 
-@pytest.mark.slow
 def test_unbounded_output_does_not_block_agent(start):
     agent = start("a", "--on-query=flood=yes", "--on-query=load=echo 1", "--on-event=flood=yes")
     agent.event("flood", None)
@@ -325,7 +311,6 @@ def test_unbounded_output_does_not_block_agent(start):
         assert client.get("v1", "members")["members"][0]["state"] == "alive"
 
 
-@pytest.mark.slow
 def test_query_over_limit_is_declined_immediately(agent):
     answers = []
 
@@ -344,7 +329,6 @@ def test_query_over_limit_is_declined_immediately(agent):
     assert agent.log.count("declining queries on topic 'hang'") == 1
 
 
-@pytest.mark.slow
 def test_log_contains_escaped_tail_of_stderr(agent):
     agent.event("errors", None)
     until(lambda: "ended with status 7: " in agent.log)
@@ -353,7 +337,6 @@ def test_log_contains_escaped_tail_of_stderr(agent):
     assert len(line) < 1000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("trap", ["", "trap '' TERM; "])
 def test_shutdown_terminates_running_commands(start, tmp_path, trap):
     (tmp_path / "a").mkdir()

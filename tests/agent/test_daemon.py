@@ -70,7 +70,6 @@ def all_alive(agents: Sequence[Agent]) -> Callable[[], bool]:
     return lambda: all(states(agent) == expected for agent in agents)
 
 
-@pytest.mark.slow
 def test_writes_replicate_to_all_agents(three: list[Agent]) -> None:
     agents = three
     for index, agent in enumerate(agents, 1):
@@ -85,7 +84,6 @@ def test_writes_replicate_to_all_agents(three: list[Agent]) -> None:
         assert agent.client.get("v1", "maps", "config")["value"] == {"a": 1, "b": 2, "c": 3}
 
 
-@pytest.mark.slow
 def test_write_with_acks_all_is_on_every_agent_when_it_returns(three: list[Agent]) -> None:
     query = {"acks": "all", "timeout": "20s"}
     three[0].client.request("PUT", "v1", "sets", "acknowledged", "alice", query=query)
@@ -93,7 +91,6 @@ def test_write_with_acks_all_is_on_every_agent_when_it_returns(three: list[Agent
         assert agent.client.get("v1", "sets", "acknowledged")["value"] == ["alice"]
 
 
-@pytest.mark.slow
 def test_agent_with_wrong_secret_cannot_join_or_write(three: list[Agent], launch: Launch) -> None:
     agents = three
     agents[0].client.request("PUT", "v1", "sets", "ours", "alice")
@@ -114,7 +111,6 @@ def test_agent_with_wrong_secret_cannot_join_or_write(three: list[Agent], launch
         outsider.client.get("readyz")
 
 
-@pytest.mark.slow
 def test_invalid_datagrams_are_counted_and_ignored(three: list[Agent]) -> None:
     agents = three
     before, counted = digest(agents[0]), dropped(agents[0])
@@ -129,7 +125,6 @@ def test_invalid_datagrams_are_counted_and_ignored(three: list[Agent]) -> None:
     assert states(agents[0]) == {"a": "alive", "b": "alive", "c": "alive"}
 
 
-@pytest.mark.slow
 def test_killed_agent_is_declared_failed(three: list[Agent]) -> None:
     # This must be the last test that uses the shared cluster.
     victim, *others = three
@@ -138,7 +133,6 @@ def test_killed_agent_is_declared_failed(three: list[Agent]) -> None:
     until(lambda: all(states(agent) == seen for agent in others))
 
 
-@pytest.mark.slow
 def test_signal_or_http_leave_exits_gracefully_with_status_0(launch: Launch) -> None:
     agents = launch("a", "b", "c", "d")
     until(all_alive(agents))
@@ -166,7 +160,6 @@ sys.exit(main(["agent", "--dev", "--http", "127.0.0.1:0"]))
 """
 
 
-@pytest.mark.slow
 def test_node_starts_before_http_server_is_imported():
     pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen([sys.executable, "-P", "-c", BLOCKED_IMPORT_PROGRAM], **pipes) as agent:
@@ -181,7 +174,6 @@ def test_node_starts_before_http_server_is_imported():
             agent.kill()
 
 
-@pytest.mark.slow
 def test_automatically_named_agents_log_their_final_names() -> None:
     command = [sys.executable, "-P", "-m", "coterie", "agent", "--profile", "local"]
     command += ["--bind", "127.0.0.1:0", "--http", "127.0.0.1:0"]
@@ -203,7 +195,6 @@ def test_automatically_named_agents_log_their_final_names() -> None:
     assert names == [host, f"{host}-2"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "message", "code"), [(signal.SIGTERM, "has left", 0), (signal.SIGKILL, "cut off", 3)]
 )
@@ -224,7 +215,6 @@ def test_monitor_distinguishes_leave_from_crash(
         assert watch.returncode == code
 
 
-@pytest.mark.slow
 def test_restarted_agent_rejoins_with_its_data(launch: Launch) -> None:
     agents = launch("a", "b")
     until(all_alive(agents))
@@ -239,7 +229,6 @@ def test_restarted_agent_rejoins_with_its_data(launch: Launch) -> None:
     assert sorted(agents[1].client.get("v1", "sets", "online")["value"]) == ["alice", "bob"]
 
 
-@pytest.mark.slow
 def test_join_request_connects_two_separate_agents(launch: Launch) -> None:
     (one,) = launch("a")
     cluster = Cluster(["b"])
@@ -256,7 +245,6 @@ def test_join_request_connects_two_separate_agents(launch: Launch) -> None:
         cluster.close(keep_logs=False)
 
 
-@pytest.mark.slow
 def test_every_line_of_json_log_is_an_object() -> None:
     """This includes the error that the agent prints before it exits because its port is in use."""
     with socket.create_server(("127.0.0.1", 0)) as taken:

@@ -8,7 +8,6 @@ from collections import defaultdict
 from itertools import chain
 from pathlib import Path
 
-import pytest
 import trio
 
 from coterie.bench.agents import Agents
@@ -32,8 +31,6 @@ from tests.agent import recording
 from tests.agent.recording import Member, Relay
 from tests.forked_agents import start_unforked
 from tests.waiting import until
-
-pytestmark = pytest.mark.slow
 
 CLONE = Path(__file__).with_name("clone.py")
 

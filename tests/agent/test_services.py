@@ -14,8 +14,6 @@ from coterie.agent.client import Client
 from tests.ports import reserve_ports
 from tests.waiting import until
 
-pytestmark = pytest.mark.slow
-
 AN_HOUR_AGO = "import time; now = time.time_ns; time.time_ns = lambda: now() - 3600 * 10**9; "
 RUN = "from coterie.cli.command import main; main()"
 

@@ -53,7 +53,6 @@ def benchmark(*options):
                 process.kill()
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("privileged")
 def test_new_member_is_compared_with_tcp_over_the_emulated_link():
     with benchmark("--only", "long link", "--scale", "0.001", "-o", "json") as (process, directory):
@@ -69,7 +68,6 @@ def test_new_member_is_compared_with_tcp_over_the_emulated_link():
         assert min(figure["value"], tcp["value"]) > minimum
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("privileged")
 @pytest.mark.parametrize(
     "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]

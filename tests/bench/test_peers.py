@@ -32,7 +32,6 @@ def test_product_without_samples_counts_as_not_installed():
     assert missing.value is None
 
 
-@pytest.mark.slow
 def test_request_rates_are_measured_for_http_and_grpc(small):
     measurements = [*peers_requests.over_http(), *peers_requests.over_grpc(sys.executable)]
     assert [measurement.label for measurement in measurements] == [
@@ -47,7 +46,6 @@ def test_request_rates_are_measured_for_http_and_grpc(small):
     assert earlier.ratio
 
 
-@pytest.mark.slow
 @pytest.mark.long
 def test_embedded_nodes_are_measured_at_startup_and_idle(small):
     started, cpu, memory = *peers_clusters.concurrent_start(2), *peers_clusters.idle()

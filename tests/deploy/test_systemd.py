@@ -54,7 +54,6 @@ def received_until(listener: socket.socket, line: str) -> list[str]:
     return lines
 
 
-@pytest.mark.slow
 def test_agent_reports_readiness_liveness_and_shutdown(
     manager: Manager, agent: subprocess.Popen[bytes]
 ) -> None:
@@ -67,7 +66,6 @@ def test_agent_reports_readiness_liveness_and_shutdown(
     assert agent.wait(30) == 0
 
 
-@pytest.mark.slow
 def test_log_shows_the_stack_of_a_hung_agent(
     manager: Manager, agent: subprocess.Popen[bytes], tmp_path: Path
 ) -> None:

@@ -35,7 +35,6 @@ def test_service_runs_in_the_simulator(simulated_cluster):
 
 
 @networks
-@pytest.mark.slow
 @pytest.mark.timeout(200)
 def test_service_is_operated_on_three_hosts(tmp_path):
     application = f"test-{uuid4().hex}"

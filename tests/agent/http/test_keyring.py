@@ -19,8 +19,6 @@ from coterie.node.configuration.key_derivation import new_secret
 from tests.agent.clusters import Cluster
 from tests.waiting import until
 
-pytestmark = pytest.mark.slow
-
 Run = Callable[..., tuple[int, str, str]]
 
 

@@ -30,8 +30,6 @@ from tests.agent.clusters import Cluster
 from tests.marks import linux_only
 from tests.waiting import until
 
-pytestmark = pytest.mark.slow
-
 AGENT = [sys.executable, "-P", "-m", "coterie", "agent", "--dev", "--http", "127.0.0.1:0"]
 
 HUNG_DNS_PROGRAM = """

@@ -22,7 +22,6 @@ from tests.agent.clusters import Cluster
 from tests.waiting import until
 
 
-@pytest.mark.slow
 def test_demo_succeeds_and_prints_statistics() -> None:
     command = [sys.executable, "-P", "-m", "coterie", "demo"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
@@ -31,7 +30,6 @@ def test_demo_succeeds_and_prints_statistics() -> None:
         assert shown in result.stdout
 
 
-@pytest.mark.slow
 def test_demo_times_out_and_stops_its_agents(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -70,7 +68,6 @@ def test_demo_error_names_crashed_agent(monkeypatch: pytest.MonkeyPatch) -> None
         scenario.run(keep=False)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "signum", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)]
 )
@@ -139,7 +136,6 @@ def test_demo_cleans_up_when_terminal_closes(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.slow
 def test_second_signal_kills_agents_without_waiting(tmp_path: Path) -> None:
     with subprocess.Popen(
         [sys.executable, "-P", "-m", "coterie", "demo"],

@@ -85,7 +85,6 @@ def tracing_agent(port, *options):
         assert agent.wait(20) == 0
 
 
-@pytest.mark.slow
 def test_request_spans_and_their_children_join_the_client_trace(receiver):
     with tracing_agent(receiver.server_port, "--on-query", f"load={LOAD}") as (_, client):
         headers = {"traceparent": f"00-{TRACE}-{PARENT}-01"}

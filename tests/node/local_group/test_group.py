@@ -57,7 +57,6 @@ def test_group_survives_kill_and_restart_of_its_first_process(start):
     assert {worker.name for worker in workers} == set(names), "the free slot must be reused"
 
 
-@pytest.mark.slow
 def test_eight_processes_start_concurrently(start):
     workers = [start() for _ in range(8)]
     wait_for_full_membership(workers)

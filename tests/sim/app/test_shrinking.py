@@ -61,7 +61,6 @@ def run_suite(directory, text, *options):
     return suite(directory, text, *options, *WITHOUT_SLOW_PLUGINS).stdout
 
 
-@pytest.mark.slow
 @needs_browser
 def test_failed_test_is_shrunk_with_new_fixtures_and_its_mark_repeats_it(tmp_path):
     output = run_suite(tmp_path, LOST_UPDATE, "--sim-report", "a/reports")
@@ -146,7 +145,6 @@ def test_every_kind_of_failure_is_explained_once(tmp_path, style):
     assert output.index("my message") < output.index("<- LOST")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("check", ["len(calls) > 1", "not calls, f'{len(calls)} calls'"])
 def test_failure_that_depends_on_outside_state_is_reported_as_it_first_happened(tmp_path, check):
     text = f"""
@@ -166,7 +164,6 @@ def test_flaky(simulated_cluster):
     assert "assert 1 > 1" in output or "1 calls" in output
 
 
-@pytest.mark.slow
 def test_unittest_case_with_two_runs_is_shrunk(tmp_path):
     text = """
 import pytest, trio, unittest
