@@ -21,6 +21,7 @@ from coterie.adapters import socketio as adapter
 from coterie.adapters import topics
 from coterie.adapters.socketio import AsyncCoterieManager, CoterieManager
 from coterie.crdt.core.values import pack
+from tests.marks import few
 from tests.node.workers import clean_up
 
 TIMEOUT = 30
@@ -112,17 +113,18 @@ def test_client_of_another_process_enters_and_leaves_a_room(clients):
     assert all(client.news.empty() for client in clients)
 
 
-@pytest.mark.parametrize("size", [1, 2_000_000])
+EMITS = {
+    "sync": "CoterieManager(write_only=True).emit('news', data)",
+    "async": "asyncio.run(AsyncCoterieManager(write_only=True).emit('news', data))",
+    "loop": "async def f(): CoterieManager(write_only=True).emit('news', data)\nasyncio.run(f())",
+}
+
+
 @pytest.mark.parametrize(
-    "statement",
-    [
-        "CoterieManager(write_only=True).emit('news', data)",
-        "asyncio.run(AsyncCoterieManager(write_only=True).emit('news', data))",
-        "async def f(): CoterieManager(write_only=True).emit('news', data)\nasyncio.run(f())",
-    ],
-    ids=["sync", "async", "sync_in_loop"],
+    ("emit", "size"), few(((emit, size) for size in (1, 2_000_000) for emit in reversed(EMITS)), 4)
 )
-def test_emitter_may_exit_right_after_the_emit(clients, environment, statement, size):
+def test_emitter_may_exit_right_after_the_emit(clients, environment, emit, size):
+    statement = EMITS[emit]
     program = f"import asyncio\nfrom {adapter.__name__} import *\ndata = 'x' * {size}\n{statement}"
     subprocess.run([sys.executable, "-c", program], env=environment, check=True, timeout=60)
     assert [len(client.news.get(timeout=TIMEOUT)) for client in clients] == [size] * 3

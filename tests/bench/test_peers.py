@@ -57,7 +57,7 @@ def test_embedded_nodes_are_measured_at_startup_and_idle(small):
 @pytest.mark.parametrize(
     "product",
     [
-        pytest.param("coterie", marks=pytest.mark.slow),
+        "coterie",
         pytest.param("serf", marks=[pytest.mark.long, pytest.mark.needs("serf")]),
         pytest.param("kinship", marks=pytest.mark.long),
     ],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ NAMES = sorted(path.stem for path in SCENARIO_DIR.glob("*.toml"))
 LONG = {"back-after-a-day", "flapping-member", "thundering-join"}
 
 
+@cache
 def run_scenario(name: str) -> Simulation:
     """Run a scenario, wait for convergence without forced healing, and check the invariants."""
     plan = load(SCENARIO_DIR / f"{name}.toml").plan

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 from coterie import BlockingNode, Config
+from tests.marks import few
 from tests.ports import reserve_port
 from tests.waiting import until
 
@@ -146,11 +147,8 @@ def result_of(process):
 @pytest.mark.parametrize(
     "setup",
     [
-        "fork main",
-        "spawn main",
-        "spawn task",
-        "spawn initializer",
-        "forkserver main",
+        *few(["fork main", "spawn main", "forkserver main"]),
+        *few(["spawn task", "spawn initializer"]),
         "forkserver server",
     ],
 )

@@ -176,8 +176,8 @@ def run(tmp_path):
 @pytest.mark.parametrize(
     ("method", "scenario", "features"),
     [
-        ("fork", "before the first call", "application disk"),
-        ("fork", "between tasks", "application disk"),
+        pytest.param("fork", "before the first call", "application disk", marks=pytest.mark.long),
+        pytest.param("fork", "between tasks", "application disk", marks=pytest.mark.long),
         ("fork", "between tasks", "disk"),
         ("spawn", "between tasks", "application disk"),
         ("forkserver", "before the first call", "application disk"),
@@ -215,7 +215,7 @@ def test_worker_stores_its_writes_if_the_parent_is_killed(run, settings, scenari
     ("method", "scenario", "features"),
     [
         ("fork", "after a write", ""),
-        ("fork", "after a write", "application disk"),
+        pytest.param("fork", "after a write", "application disk", marks=pytest.mark.long),
         ("spawn", "after a write", "application"),
         ("fork", "adapter", "application disk"),
     ],

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.marks import few
 from tests.sim.browser import browse, needs_browser
 from tests.sim.suites import WITHOUT_SLOW_PLUGINS, suite
 
@@ -135,9 +136,7 @@ def test_expected_failure_ran_once():
 """
 
 
-@pytest.mark.parametrize(
-    "style", ["line", *(pytest.param(s, marks=pytest.mark.slow) for s in ("auto", "native"))]
-)
+@pytest.mark.parametrize("style", few(["auto", "line", "native"]))
 def test_every_kind_of_failure_is_explained_once(tmp_path, style):
     output = run_suite(tmp_path, FAILURES, f"--tb={style}", "--show-capture=no")
     assert "3 failed, 1 passed, 1 xfailed" in output
@@ -145,7 +144,7 @@ def test_every_kind_of_failure_is_explained_once(tmp_path, style):
     assert output.index("my message") < output.index("<- LOST")
 
 
-@pytest.mark.parametrize("check", ["len(calls) > 1", "not calls, f'{len(calls)} calls'"])
+@pytest.mark.parametrize("check", few(["len(calls) > 1", "not calls, f'{len(calls)} calls'"]))
 def test_failure_that_depends_on_outside_state_is_reported_as_it_first_happened(tmp_path, check):
     text = f"""
 import trio

@@ -72,6 +72,7 @@ def test_partitions_and_restarts_cause_no_unreported_gaps(seed: int) -> None:
     assert sim["n7"].heard()[-1][1].endswith("29")
 
 
+@pytest.mark.long
 def test_events_missed_in_a_long_partition_are_reported_as_lost() -> None:
     sim = Simulation(nodes=5, seed=3)
     sim.run(10)
