@@ -12,20 +12,28 @@ errors.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from coterie.crdt.core.clock import MAX_DRIFT_NS
+from coterie.gossip import Peer
 from coterie.gossip.clock.clock_estimates import MIN_CLOCK_STEP_NS
-from coterie.gossip.clock.cluster_clock import SUSPEND_THRESHOLD_NS
+from coterie.gossip.clock.cluster_clock import SUSPEND_THRESHOLD_NS, TRUSTED_AFTER_NS
 from coterie.gossip.member import State
 from coterie.sim.environment.clocks import WALL_CLOCK_START_NS
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Exemption, Report
-from coterie.sim.invariants.clock_errors import ClockErrors
-from coterie.sim.invariants.clock_votes import MAX_CORRECT_CLOCK_ERROR_NS, ClockVotes
 from coterie.sim.invariants.peer_state import followed_clock_offset
 from coterie.sim.invariants.processes import Origin, Process
+
+MAX_CORRECT_CLOCK_ERROR_NS = MIN_CLOCK_STEP_NS // 2
+
+MAJORITY_RECOUNT_NS = SECOND // 100
+"""How long a wrong majority is assumed to last before the clocks are counted again."""
+
+NEVER = -1
+"""The time of an event that has not occurred. It precedes every real time."""
 
 
 class Bounds(NamedTuple):
@@ -180,3 +188,126 @@ def _may_have_wrong_time(process: Process) -> bool:
     """Return whether a process has a wrong wall clock, or follows the clock of another member."""
     is_following = followed_clock_offset(process.peer) is not None
     return is_following or abs(process.host.clocks.error) > MAX_CORRECT_CLOCK_ERROR_NS
+
+
+class ClockVotes:
+    """Counts the wrong clocks among the voters of each process.
+
+    Each member compares its own clock with those of the members that it expects. The checks ask
+    three questions about that vote:
+
+    * Were half of the clocks wrong at the same moment? Two clocks that were wrong one after the
+      other do not add up here.
+    * May wrong clocks have had the majority? A member keeps using a reading of a remote clock for
+      up to `TRUSTED_AFTER_NS`, so every clock that was wrong within that period counts.
+    * May the vote of one particular process have been tied? The same clocks count as for the
+      majority.
+    """
+
+    def __init__(self, hosts: Sequence[Host]) -> None:
+        self._hosts = hosts
+        self.wrong_at: dict[int, int] = {}
+        """The latest time at which the wall clock was wrong, by host index."""
+        self.half_wrong_until = NEVER
+        """The latest time at which at least half of a member's voters were wrong at once."""
+        self.majority_wrong_until = NEVER
+        """The latest time at which a member may have relied on a majority of wrong clocks."""
+        self._tied_at: dict[Process, int] = {}
+
+    def record_clock(self, host: Host, now: int) -> None:
+        """Record whether the wall clock of `host` is wrong."""
+        if abs(host.clocks.error) > MAX_CORRECT_CLOCK_ERROR_NS:
+            self.wrong_at[host.index] = now
+
+    def record_vote(self, process: Process, now: int) -> None:
+        """Record the outcome that a vote of `process` may have at the time `now`."""
+        host, peer = process.host, process.peer
+        if 2 * len(self.wrong_at) >= len(self._hosts) and self._sees_half_wrong(host, peer):
+            self.half_wrong_until = now
+        if now <= self.majority_wrong_until or not peer.readiness.ready:
+            return
+        voters = _voters(peer)
+        since = max(process.started_at, now - TRUSTED_AFTER_NS)
+        recently_wrong = {self._hosts[i].member for i, at in self.wrong_at.items() if at >= since}
+        wrong_votes = len(recently_wrong & voters)
+        # `host.expected` is the configured member list, which may name members not yet met.
+        all_votes = max(len(voters), len(host.expected or ()))
+        if 2 * wrong_votes > all_votes:
+            self.majority_wrong_until = now + MAJORITY_RECOUNT_NS
+        elif 2 * wrong_votes == all_votes:
+            self._tied_at[process] = now
+
+    def was_tied(self, process: Process, since: int) -> bool:
+        """Return whether a vote of `process` may have been tied at or after `since`."""
+        return self._tied_at.get(process, NEVER) >= since
+
+    def _sees_half_wrong(self, host: Host, peer: Peer) -> bool:
+        """Return whether half or more of the clocks that `peer` expects are wrong at this moment.
+
+        A corrected clock counts as wrong until `peer` has compared it again.
+        """
+        # A peer stores a remote clock as an offset from its own uptime. A correct clock would have
+        # this offset.
+        true_time = host.clocks.wall() - host.clocks.error
+        true_offset = true_time - peer.components.clock._uptime()
+        voters = _voters(peer)
+        wrong = 0
+        for other in (self._hosts[index] for index in self.wrong_at):
+            reading = peer.components.clock._sample.clocks.get(other.member)
+            reading_error = 0 if reading is None else reading.offset - true_offset
+            error = max(abs(other.clocks.error), abs(reading_error))
+            if other.member in voters and error > MAX_CORRECT_CLOCK_ERROR_NS:
+                wrong += 1
+        return 2 * wrong >= len(voters)
+
+
+def _voters(peer: Peer) -> set[str]:
+    return {*peer.components.quorum.known_names(), peer.name}
+
+
+@dataclass(slots=True)
+class ClockError:
+    """An error of a wall clock, or of the remote clock that a process followed."""
+
+    amount: int
+    """The error, rounded to whole seconds. Positive if the clock was ahead."""
+    until: int
+    """The latest true time at which the clock may still have had this error."""
+
+
+class ClockErrors:
+    """Records when the time of a process was wrong, and by how much.
+
+    A process has two sources of time: its wall clock, and the clock of another member, which it
+    follows while the cluster outvotes its own. Either can be wrong.
+    """
+
+    def __init__(self) -> None:
+        self._errors: list[ClockError] = []
+        self._latest: dict[tuple[int, str], ClockError] = {}
+        """The latest error of each clock, by host index and clock."""
+
+    def record(self, host: Host, peer: Peer, now: int) -> None:
+        """Record the errors that the process `peer` has at the time `now`."""
+        clocks = host.clocks
+        offset = followed_clock_offset(peer)
+        followed_lead = 0 if offset is None else offset + clocks.monotonic() - clocks.wall()
+        for clock, exact in (("wall", clocks.error), ("followed", clocks.error + followed_lead)):
+            amount = round(exact / SECOND) * SECOND
+            error = self._latest.get((host.index, clock))
+            if error is not None:
+                error.until = now
+            if error is None or error.amount != amount:
+                error = self._latest[host.index, clock] = ClockError(amount, now)
+                self._errors.append(error)
+
+    def lag(self, since: int) -> int:
+        """Return how far the time of any process may have been behind at or after `since`."""
+        lowest = min((error.amount for error in self._errors if error.until >= since), default=0)
+        # Rounding may have hidden up to half a second of the lag.
+        return SECOND // 2 - lowest if lowest < 0 else 0
+
+    def spread(self, since: int) -> int:
+        """Return how far the times of any two processes may have differed at or after `since`."""
+        amounts = [0, *(error.amount for error in self._errors if error.until >= since)]
+        return max(amounts) - min(amounts)

@@ -8,21 +8,32 @@ then heals the core, and checks its convergence and its throughput. The expectat
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, dataclass, replace
 from functools import partial
+from itertools import permutations
+from textwrap import shorten
 from time import perf_counter
+from traceback import walk_tb
+from types import FrameType
 
-from coterie.sim.errors import InvariantViolation
+from coterie.crdt import CrdtError
+from coterie.gossip.wire.envelope import MAX_DATAGRAM
+from coterie.sim.environment.host import Host
+from coterie.sim.environment.link import DEFAULT_QUEUE_BYTES
+from coterie.sim.environment.network import Faults
+from coterie.sim.environment.random_streams import stream
+from coterie.sim.errors import InvariantViolation, SimError
+from coterie.sim.invariants import Invariant, Violation
+from coterie.sim.invariants.catalog import Rule, invariant_of
+from coterie.sim.node_handle import Handle
 from coterie.sim.plans.actions import Category, write_target
 from coterie.sim.plans.clients import Client
-from coterie.sim.plans.crash import exceptions_as_violations
-from coterie.sim.plans.liveness import settle
+from coterie.sim.plans.liveness import POLL_SECONDS, settle
 from coterie.sim.plans.plan import END, Plan, Step
 from coterie.sim.plans.read_your_writes import OwnWriteCheck
 from coterie.sim.plans.thresholds import OTHER_THRESHOLDS, RETIRED_THRESHOLDS, lowered_thresholds
-from coterie.sim.plans.throughput import check_throughput
 from coterie.sim.plans.timing_overrides import build_timing
 from coterie.sim.simulation import Simulation
 
@@ -34,6 +45,35 @@ CAPACITIES = frozenset((*OTHER_THRESHOLDS, *RETIRED_THRESHOLDS))
 
 Progress = Callable[[float], None]
 """Called periodically with the current virtual time."""
+
+MIN_BANDWIDTH = 10_000
+"""Slower links, in bytes per second, are not checked, because gossip takes a large part of them."""
+
+MAX_DATA_BYTES = 100_000
+ENTRY_BYTES = 2_000
+
+DATA_SECONDS = 5
+"""The data fills a link for this long, unless that exceeds `MAX_DATA_BYTES`."""
+
+MAX_SLOWDOWN = 3
+"""The transfer may take this many times as long as the bandwidth requires."""
+
+STARTUP_ROUND_TRIPS = 40
+"""The round trips allowed for measuring the link, and for the congestion window to grow."""
+
+DETECTION_PROBE_INTERVALS = 10
+"""The probe intervals allowed for a member to notice that it is behind."""
+
+NO_CRASH = Invariant("no-crash", "no member raises an unexpected exception")
+
+PACKAGE_PREFIX = "coterie."
+"""Only functions in this package can name a crash, so a library error is attributed to its caller.
+
+The prefix is removed from the name, so that plans saved without the prefix still match.
+"""
+
+MAX_DETAIL_CHARS = 300
+"""The maximum length of the exception text in a violation. The text may contain an entire state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,3 +223,88 @@ def _perform_step(step: Step, marks: Counter[str], plan_end: float, sim: Simulat
         for observer in reversed(observers):
             observer.after_step()
     marks[step.do if had_effect else f"{step.do} (nothing to do)"] += 1
+
+
+def check_throughput(sim: Simulation, core: Sequence[str], faults: Faults) -> None:
+    """Check that a bulk write spreads over links with the capacity of `faults` in bounded time.
+
+    The check follows the liveness check in plans that limit the bandwidth. The converged nodes,
+    which `core` names, get the plan's latency, bandwidth and queue size back, without its other
+    faults. One node then writes several seconds' worth of data, which must reach all the others in
+    time.
+    """
+    queue = faults.queue or DEFAULT_QUEUE_BYTES
+    if len(core) < 2 or faults.bandwidth < MIN_BANDWIDTH or queue < 2 * MAX_DATAGRAM:
+        return
+    link = asdict(Faults(delay=faults.delay, bandwidth=faults.bandwidth, queue=queue))
+    for a, b in permutations(core, 2):
+        sim.link(a, b, **link)
+    random = stream(sim.seed, "throughput")
+    writer = random.choice(core)
+    size = min(MAX_DATA_BYTES, int(DATA_SECONDS * faults.bandwidth))
+    try:
+        bulk = sim[writer].map("bulk")
+        for key in range(size // ENTRY_BYTES):
+            bulk[str(key)] = random.randbytes(ENTRY_BYTES)
+    except CrdtError:
+        # The plan has given the writer a memory limit.
+        return
+    source = sim._hosts[writer].process
+    written = source.context()
+    rtt = 2 * faults.delay
+    time_limit = MAX_SLOWDOWN * size / faults.bandwidth + STARTUP_ROUND_TRIPS * rtt
+    time_limit += DETECTION_PROBE_INTERVALS * source.components.timing.probe_interval / 1e9
+    deadline = sim.now + time_limit
+    sim._driver.checkers.report.checked(Rule.THROUGHPUT)
+    for name in core:
+        while sim[name].running and not sim._hosts[name].process.store.context.covers(written):
+            if sim.now >= deadline:
+                detail = (
+                    f"{size} bytes from {writer} have not arrived after {time_limit:.1f} s, at "
+                    f"{faults.bandwidth:g} bytes per second and a round-trip time of {rtt:g} s"
+                )
+                sim.raise_violation(invariant_of(Rule.THROUGHPUT), name, detail)
+            sim.run(POLL_SECONDS)
+
+
+@contextmanager
+def exceptions_as_violations(sim: Simulation) -> Iterator[None]:
+    """Convert any exception in the block to an `InvariantViolation`, except for a `SimError`.
+
+    Two crashes count as the same failure if the same function raises the same exception type. The
+    name of the violated invariant includes both, so shrinking finds the smallest plan with this
+    particular crash, and a saved plan identifies the crash.
+    """
+    try:
+        yield
+    except SimError:
+        raise
+    except Exception as error:
+        raise _to_violation(sim, error) from error
+
+
+def _to_violation(sim: Simulation, error: Exception) -> InvariantViolation:
+    frames = [
+        (frame, line)
+        for frame, line in walk_tb(error.__traceback__)
+        if str(frame.f_globals.get("__name__")).startswith(PACKAGE_PREFIX)
+    ]
+    nodes = (name for frame, _ in frames for name in _node_names(frame))
+    # The outermost frame with a node belongs to the node that was handling the event.
+    node = next(nodes, "no node")
+    innermost, line = frames[-1]
+    error_type = type(error).__name__
+    module = innermost.f_globals["__name__"].removeprefix(PACKAGE_PREFIX)
+    name = f"{NO_CRASH.name} ({error_type} in {module}.{innermost.f_code.co_qualname})"
+    summary = shorten(f"{error_type}: {error}", MAX_DETAIL_CHARS, placeholder=" …")
+    detail = f"{summary} ({module}, line {line})"
+    invariant = Invariant(name, NO_CRASH.words)
+    return sim._violation(Violation(invariant, node, sim._driver.queue.now, detail))
+
+
+def _node_names(frame: FrameType) -> Iterator[str]:
+    """Yield the names of the nodes that the local variables of `frame` refer to."""
+    for value in frame.f_locals.values():
+        match value:
+            case Host(name=name) | Handle(name=name) | Step(arguments={"node": str(name)}):
+                yield name

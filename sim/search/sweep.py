@@ -22,9 +22,8 @@ from typing import Any
 
 from coterie.sim.canaries import planted
 from coterie.sim.errors import SimError
-from coterie.sim.plans.crash import NO_CRASH
 from coterie.sim.plans.plan import VERSION
-from coterie.sim.plans.runner import run_plan
+from coterie.sim.plans.runner import NO_CRASH, run_plan
 from coterie.sim.plans.saved_plans import SavedPlan
 from coterie.sim.search.coverage import MarkCollector
 from coterie.sim.search.swarm import generate_plan

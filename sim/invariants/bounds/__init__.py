@@ -14,26 +14,18 @@ from collections.abc import Iterator
 
 from coterie.gossip import Peer
 from coterie.sim.environment.host import DEFAULT_INBOX_CAPACITY, Host
-from coterie.sim.invariants.bounds import (
-    coordination,
-    data,
-    lifecycle,
-    membership,
-    messaging,
-    network,
-    replication,
-    sharding,
-)
+from coterie.sim.invariants.bounds import coordination, data, membership, network, sharding
 from coterie.sim.invariants.bounds.scale import Size, scale_of
 
-AREAS = (membership, lifecycle, data, replication, network, messaging, sharding, coordination)
+AREAS = (membership, data, network, sharding, coordination)
 
 
 def sizes(host: Host, peer: Peer, members: int) -> Iterator[Size]:
     """Yield the size and limit of every collection of `peer`, given `members` member names."""
     scale = scale_of(peer, members)
     for area in AREAS:
-        yield from area.sizes(peer, scale)
+        for measure in area.MEASURES:
+            yield from measure(peer, scale)
     yield "queued datagrams", len(host.inbox), DEFAULT_INBOX_CAPACITY
 
 

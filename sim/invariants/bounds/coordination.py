@@ -19,14 +19,6 @@ from coterie.gossip.member import MAX_MEMBERS
 from coterie.sim.invariants.bounds.scale import Scale, Size
 
 
-def sizes(peer: Peer, scale: Scale) -> Iterator[Size]:
-    """Yield the size and limit of each collection."""
-    yield from _presence(peer, scale)
-    yield from _approximate_limits(peer, scale)
-    yield from _exact_limits(peer)
-    yield from _services(peer, scale)
-
-
 def _presence(peer: Peer, scale: Scale) -> Iterator[Size]:
     """Measure presence and key ownership.
 
@@ -67,7 +59,7 @@ def _approximate_limits(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "remote rate counters", len(counters._remote_counts), MAX_PUBLISHED_KEYS * replicas
 
 
-def _exact_limits(peer: Peer) -> Iterator[Size]:
+def _exact_limits(peer: Peer, _: Scale) -> Iterator[Size]:
     """Measure exact rate limits.
 
     Members vote to divide the quota of each time window into shares, and borrow from each other's
@@ -108,3 +100,6 @@ def _services(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "cached service names", len(services._cached_names), records
     yield "local service records", local, records + len(services._keys_to_restore) + 1
     yield "local service records to restore", len(services._keys_to_restore), records + local
+
+
+MEASURES = (_presence, _approximate_limits, _exact_limits, _services)

@@ -14,14 +14,6 @@ from coterie.gossip.sharding.write_replication import MAX_LAGGING_WRITES
 from coterie.sim.invariants.bounds.scale import Scale, Size
 
 
-def sizes(peer: Peer, scale: Scale) -> Iterator[Size]:
-    """Yield the size and limit of each collection."""
-    yield from _placement(peer, scale)
-    yield from _expiry(peer)
-    yield from _replicas(peer, scale)
-    yield from _writes(peer)
-
-
 def _placement(peer: Peer, scale: Scale) -> Iterator[Size]:
     """Measure the assignment of shards to members.
 
@@ -45,7 +37,7 @@ def _placement(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "known members that had shards", len(announcements._known), scale.keys + scale.updates
 
 
-def _expiry(peer: Peer) -> Iterator[Size]:
+def _expiry(peer: Peer, _: Scale) -> Iterator[Size]:
     """Measure the removal of expired entries and tombstones.
 
     The work is tracked per shard, and per remembered step of the local clock. A write is
@@ -74,7 +66,7 @@ def _replicas(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "waiting replica lookups", len(rebalancer._lookup._waiting), MAX_WAITING_REQUESTS
 
 
-def _writes(peer: Peer) -> Iterator[Size]:
+def _writes(peer: Peer, _: Scale) -> Iterator[Size]:
     """Measure the execution of writes.
 
     The application sets the rate, so unfinished writes have caps, as does the history that detects
@@ -87,3 +79,6 @@ def _writes(peer: Peer) -> Iterator[Size]:
     yield "writes with lagging replicas", len(executor._replicator._lagging), MAX_LAGGING_WRITES
     yield "kept values", len(executor._kept_values), MAX_KEPT_BYTES // MIN_KEPT_BYTES
     yield "atomic operations", len(executor.history._records), MAX_REMEMBERED_OPERATIONS
+
+
+MEASURES = (_placement, _expiry, _replicas, _writes)

@@ -19,8 +19,7 @@ from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Exemption, Report
 from coterie.sim.invariants.exemptions import Exemptions
 from coterie.sim.invariants.peer_state import current_peers
-from coterie.sim.invariants.sharding.expiry import WriteExpiry
-from coterie.sim.invariants.sharding.writes import Write, WritesByKey, has_write
+from coterie.sim.invariants.sharding.writes import Write, WriteExpiry, WritesByKey, has_write
 from coterie.sim.invariants.wrong_clocks import Bounds
 
 MAX_SKEW_NS = SECOND // 20
