@@ -27,7 +27,6 @@ from coterie.gossip.wire.user_messages import MAX_TIMEOUT_MS
 from coterie.node.configuration.durations import NS
 from coterie.node.configuration.observers import require_service
 from coterie.node.context import POLL_SECONDS, NodeContext
-from coterie.node.erasure.keys import is_sharded, recovered_keys, store_keys
 from coterie.node.erasure.protocol import (
     DIRECT_ERASURE_TOPIC,
     ERASURE_TOPIC,
@@ -37,7 +36,7 @@ from coterie.node.erasure.protocol import (
     ErasureRequest,
 )
 from coterie.node.erasure.sharded import ShardedErasure, collect_responses
-from coterie.node.erasure.target import ErasureTarget
+from coterie.node.erasure.target import ErasureTarget, is_sharded, recovered_keys, store_keys
 from coterie.node.startup.data_wait import wait_for_initial_data
 
 FIRST_RETRY_DELAY_SECONDS = 0.1

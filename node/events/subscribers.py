@@ -8,18 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any, TypeVar
 from weakref import WeakSet
 
 import trio
 
 from coterie import gossip
+from coterie.gossip import MemberEvent, MemberJoined, NameConflict
 from coterie.node.concurrency.node_lock import NodeLock, uninterrupted
 from coterie.node.coordination.ownership import OwnerReader
-from coterie.node.data.subscriptions import EventReader, QuorumReader, Reader
+from coterie.node.data.subscriptions import EventReader, Lagged, NoItem, QuorumReader, Reader
 from coterie.node.data.typed_values import Converter
 from coterie.node.data.watches import Watcher, Watchers
-from coterie.node.events.first_events import FirstEvents
 from coterie.node.messaging import Answers, Broadcast, Messaging, Selection
 
 SUBSCRIBE_GRACE_SECONDS = 0.002
@@ -164,3 +165,67 @@ class Subscribers:
         for reader in self._other_readers:
             if isinstance(reader, kind):
                 reader.notice()
+
+
+class MemberEventReader(EventReader[MemberEvent]):
+    """A subscription to membership events, which calls `on_read` whenever it is read."""
+
+    def __init__(self, on_read: Callable[[], None]) -> None:
+        super().__init__()
+        self._on_read = on_read
+
+    def poll(self) -> MemberEvent | Lagged | NoItem:
+        """Return the next event or `NO_ITEM`."""
+        self._on_read()
+        return super().poll()
+
+
+class FirstEvents:
+    """The membership events with which a new subscription begins, unless it passes `initial`.
+
+    `async with Node(config) as node` returns after the node has joined, so a subscription in the
+    block would miss the members that were already running. Delaying the events by a fixed time
+    would make the outcome a race. They are kept instead, until the application has seen the
+    cluster, which it does by reading from a subscription (`discard`) or from the member table
+    (`on_membership_read`).
+    """
+
+    def __init__(self) -> None:
+        self.is_recording = False
+        """Whether the start is waiting for the cluster. `Subscribers.holding_events` sets this."""
+        self.survives_reads = False
+        """Whether the events are kept even if the application reads the member table.
+
+        `startup/data_wait.py` sets this if the start has waited for the right to continue the
+        counter totals of an earlier process. Programs may rely on the events in that case.
+        """
+        self._by_member: dict[str, list[MemberEvent]] = {}
+
+    def on_event(self, event: MemberEvent) -> None:
+        """Keep an event of the start. Let a later event correct the kept ones."""
+        member = event.member
+        if self.is_recording:
+            self._by_member.setdefault(member.name, []).append(event)
+        elif member.state in ("failed", "left"):
+            self._by_member.pop(member.name, None)
+        elif kept := self._by_member.get(member.name):
+            kept[:] = [
+                replace(old, member=member) if isinstance(old, MemberJoined) else old
+                for old in kept
+                if isinstance(old, MemberJoined | NameConflict)
+            ]
+
+    def on_membership_read(self) -> None:
+        """Discard the events, because the application has read their result."""
+        if not self.survives_reads:
+            self.discard()
+
+    def discard(self) -> None:
+        """Make later subscriptions report only future events."""
+        self._by_member = {}
+
+    def replay(self, reader: EventReader[MemberEvent]) -> None:
+        """Queue the kept events in `reader`."""
+        for events in self._by_member.values():
+            for event in events:
+                reader.notice(event)

@@ -12,7 +12,7 @@ Replicated data is merged from read-only snapshots, so any number of processes c
    were killed or are paused. Only then does the node have its initial data.
 
 Shards cannot be merged in this way, because they move only between members. A temporary member runs
-on each orphan with shards (`local_group/recovery.py`), and sharded calls wait for it. Until then,
+on each orphan with shards (`recover_orphans`), and sharded calls wait for it. Until then,
 the subdirectory is one of the peer's `expected_directories`.
 
 The peer's `local_sources` track steps 2 and 3: the processes that have not announced their data

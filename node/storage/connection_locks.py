@@ -12,11 +12,13 @@ descriptor. This module uses them to lock the same bytes a second time.
 from __future__ import annotations
 
 import os
+import sqlite3
 import struct
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
+from coterie.node.storage.files import open_databases
 from coterie.node.unix import fcntl
 
 DATABASE_LOCK_BYTES = range(2**30 + 2, 2**30 + 512)
@@ -30,6 +32,9 @@ F_OFD_SETLK = 37
 
 FLOCK = struct.Struct("hhqqi0q")
 """Linux's `struct flock`: type, whence, start, length and process ID."""
+
+inherited_connections: dict[Path, sqlite3.Connection] = {}
+"""The idle connections of this process's ancestors, by the absolute path of the database."""
 
 
 class ConnectionLock:
@@ -55,3 +60,24 @@ class ConnectionLock:
             with suppress(OSError):
                 fcntl.fcntl(self._file, F_OFD_SETLK, request)
                 self.is_held = lock_type != fcntl.F_UNLCK
+
+
+def close_inherited_connection(path: Path) -> None:
+    """Close an ancestor's connection to the database `path`, if any, without changing a file.
+
+    A forked child needs this to open a database that its parent had open. SQLite shares one WAL
+    index among all connections of a process to a file. Suppose that the parent closes its node,
+    which deletes the index file, and that the child then takes over the directory. The child's new
+    connection would use the deleted index of the inherited connection, which no other process can
+    see. The inherited connection must therefore be closed first.
+
+    Closing the last connection to a database deletes the WAL, which may now belong to another
+    process. A `ConnectionLock` prevents that. Where no such lock is available, the connection stays
+    open.
+    """
+    path = path.absolute()
+    if path in inherited_connections and path.exists():
+        with closing(ConnectionLock(path, DATABASE_LOCK_BYTES)) as lock:
+            if lock.is_held and (connection := inherited_connections.pop(path, None)):
+                connection.close()
+                open_databases.discard(path)

@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
+from coterie.node.storage.connection_locks import close_inherited_connection
 from coterie.node.storage.disk import OPEN_TIMEOUT_SECONDS
 from coterie.node.storage.encryption import DiskKey, find_key
 from coterie.node.storage.files import DATABASE_FILE, WAL_FILE
-from coterie.node.storage.inherited_connections import close_inherited_connection
 from coterie.node.storage.records import (
     MAX_ROWS_PER_STATEMENT,
     batches,
