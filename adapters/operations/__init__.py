@@ -7,7 +7,7 @@ the adjacent release, so the names and arguments of the operations are a wire fo
 from collections.abc import Callable
 from typing import Any
 
-from coterie.adapters.operations import caches, limits, session_scan, sessions, topics
+from coterie.adapters.operations import caches, limits, sessions, topics
 
 OPERATIONS: dict[str, Callable[..., Any]] = {
     "cache": caches.run_calls,
@@ -15,7 +15,7 @@ OPERATIONS: dict[str, Callable[..., Any]] = {
     "sessions.find": sessions.find,
     "sessions.save": sessions.save,
     "sessions.delete": sessions.delete,
-    "sessions.read_page": session_scan.read_page,
+    "sessions.read_page": sessions.read_page,
     "limits.is_running": limits.is_running,
     "limits.count": limits.count,
     "limits.window": limits.window,

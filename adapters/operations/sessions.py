@@ -9,6 +9,7 @@ return, so a second map also lists the deleted sessions, for as long as they cou
 from __future__ import annotations
 
 from functools import lru_cache, partial
+from itertools import islice
 from typing import Any
 
 from coterie.adapters.operations.mirror import Mirror
@@ -18,12 +19,15 @@ from coterie.crdt.core.expiry import clamp_ttl
 from coterie.crdt.core.keys import encode_key
 from coterie.node import internal_api
 from coterie.node.caches.replicated_cache import ReplicatedCache
+from coterie.node.concurrency.initial_data import retry_while_starting
 
 DELETED_SUFFIX = " (deleted)"
 """Follows the name of a map of sessions in the name of its map of deleted sessions."""
 
 MAX_PARTITION_SECONDS = 24 * 3600
 """The period during which partitioned members reconnect, and may keep extending a session."""
+
+PAGE_SESSIONS = 200
 
 
 def find(name: str, key: str) -> Any:
@@ -120,3 +124,24 @@ def delete(name: str, key: str, lifetime: float) -> None:
 
     with replicated_writes():
         internal_api.write_unlimited(node, write)
+
+
+def read_page(name: str, start: str) -> tuple[dict[str, Any], str | None]:
+    """Return the sessions of the map `name` from the key `start`, and the next `start` or None.
+
+    Listing in pages keeps a long list from delaying other requests.
+
+    Raises:
+        NodeError: The node is starting, and the list could be incomplete.
+    """
+    node = started_node()
+    retry_while_starting(lambda: internal_api.require_initial_data(node))
+
+    def list_keys() -> list[str]:
+        keys = (key for key, _ in node.map(name).walk(start) if isinstance(key, str))
+        return [*islice(keys, PAGE_SESSIONS + 1)]
+
+    keys = internal_api.call_locked(node, list_keys)
+    next_start = keys.pop() if len(keys) > PAGE_SESSIONS else None
+    # The map can still contain a deleted session, if another member has saved it concurrently.
+    return {key: data for key in keys if (data := find(name, key)) is not None}, next_start
