@@ -301,15 +301,6 @@ class KeyIndex:
             return None
         return next(self.range_with_overdue(prefix, stop), None)
 
-    def sample(self, prefix: bytes, max_keys: int) -> list[bytes]:
-        """Return up to `max_keys` evenly spaced keys that start with `prefix`."""
-        stop = after_prefix(prefix)
-        overdue_at = self._prepare_read(prefix, stop)
-        keys = self._current().keys
-        start, end = keys.bisect_left(prefix), len(keys) if stop is None else keys.bisect_left(stop)
-        sample = keys[start : end : max(1, -((start - end) // max_keys))]
-        return [*(self._expiries.without_overdue(sample, overdue_at) if overdue_at else sample)]
-
     def guess_first(self, low: bytes) -> bytes:
         """Return the first key at or after `low` without updating the index, or b"" if none."""
         for index in self._index_slot:
