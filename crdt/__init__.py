@@ -22,7 +22,7 @@ Besides the terms of the glossary, the layers share these:
 
 * *Kernel*: the state of one replica, which is a causal context and a map from keys to live writes.
   A write is `(timestamp, replica, counter, payload)`, and is live until an update replaces it.
-* *Span*: consecutive dots of one replica, as `(replica, first, last)`.
+* *Dot span*: consecutive dots of one replica, as `(replica, first, last)`.
 * *Dead dot*: a dot that is in a causal context, but whose write was overwritten or removed.
 * *Extra context*: the dots that count as seen for one key alone, because the key arrived ahead of
   other updates.

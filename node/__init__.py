@@ -6,8 +6,8 @@ and stops a node, and `driver` connects its `gossip.Peer` to the socket and the 
 * *Sibling*: another process of the same local group, or another forked child of the same node.
 * *Slot*: the number of a process in its local group. It determines the member's name, and its
   subdirectory of the shared data directory.
-* *Orphan*: a subdirectory of a shared data directory that no process is using. It may have writes
-  that no running member has.
+* *Orphaned directory*: a subdirectory of a shared data directory that no process is using. It may
+  have writes that no running member has.
 * *Well-known port*: a port on which one process of a local group accepts the join requests of other
   hosts. The processes' own ports are ephemeral.
 """

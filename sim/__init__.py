@@ -39,14 +39,10 @@ The package has these layers, from the bottom up:
 * `cli/`: `coterie sim`, with a module for each subcommand.
 * `app/`: complete nodes and application code under trio, on the same simulated network.
 
-The modules share these terms:
+The modules share these terms, besides those of the glossary:
 
-* *Plan*: a run described as data, which consists of its nodes, faults, seed and timed steps. A
-  scenario is a plan or a Python program that a person has written.
-* *Sweep*: the runs of many seeds, usually each with a random plan.
+* *Scenario*: a plan or a Python program that a person has written.
 * *Cut*: a named set of blocked one-way links.
-* *Core*: the nodes that are healed at the end of a plan, and must then converge.
-* *Canary*: a known bug that is planted on purpose, to show that the checkers detect it.
 * *Coverage mark*: the name under which runs count a situation, such as a lost datagram.
 """
 

@@ -1,6 +1,6 @@
-"""Atomic batches: groups of writes that other replicas see either completely or not at all.
+"""Ensures that other replicas see a batch either completely or not at all.
 
-A batch is a run of consecutive dots from one replica, each for a different key. A replica has a
+A batch gets a run of consecutive dots from one replica, each for a different key. A replica has a
 batch if its context contains all of these dots. Until then, it must not even see a write that
 supersedes one of them, because the next payload of a counter, or a value that the application
 derived from the previous value, includes the batch's effect on that key. A message about a key thus

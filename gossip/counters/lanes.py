@@ -356,7 +356,7 @@ class Lanes:
         """Request a lane from the next member that may have one, if this process needs a lane."""
         if not self._is_caught_up or (self._needs_lane and self.is_busy):
             return
-        member = self._next_provider() if self._needs_lane else None
+        member = self._next_member_to_ask() if self._needs_lane else None
         if member is None:
             self._stop_waiting(now)
         elif member is self._membership.me:
@@ -374,7 +374,7 @@ class Lanes:
             self._timers.set("granted", now + REQUEST_TIMEOUT_NS, self.run_pending)
         self._work.add("lanes")
 
-    def _next_provider(self) -> Claim | None:
+    def _next_member_to_ask(self) -> Claim | None:
         """Return the member to ask for a lane, which may be this member."""
         me, directories = self._membership.me, self._members_by_directory()
         members = [directories[self._records[lane].acceptors[0]] for lane in self._available()]

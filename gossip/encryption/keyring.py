@@ -1,4 +1,4 @@
-"""The keyring: the secrets that admit members, and the list of expelled members.
+"""Represents a keyring, and decides which of two keyrings wins.
 
 A keyring is an immutable value, signed by the member that created it. Every change creates a new
 keyring. When two keyrings meet, the winner is the keyring whose expulsions are a strict superset of

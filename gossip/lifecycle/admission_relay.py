@@ -6,7 +6,7 @@ and the response returns the same way.
 A message is forwarded only if it comes directly from its author, so it passes through at most one
 relay. The relay keeps no state: the requester retries.
 
-The `origin` of a message is the sender of its datagram: either the author or the relay.
+A datagram may come from the author of its message, or from the relay.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Repairs differences between the member tables of two members.
 
-Every probe and ack carries a digest of the sender's table, so members that agree exchange nothing
-further. If the digests differ and gossip in flight does not explain the difference, a member sends
+Every probe and ack carries a hash of the sender's table, so members that agree exchange nothing
+further. If the hashes differ and gossip in flight does not explain the difference, a member sends
 its per-bucket hashes (`Buckets`). The peer responds with the claims in the buckets that differ. The
 cost of a repair is thus proportional to the difference: a missed rumor is cheap, while the two
 sides of a healed partition exchange their full tables.
@@ -89,7 +89,7 @@ class AntiEntropy:
         self._outbox.send_table(to, own_claim + others, limit, request_id)
 
     def is_converged(self, data_hash: bytes) -> bool:
-        """Return whether all peers are alive and last sent `data_hash` and the local digest."""
+        """Return whether all peers are alive and last sent `data_hash` and the table hash."""
         own_hashes = (data_hash, self._membership.digest)
         others = self._membership.others()
         return all(

@@ -1,7 +1,7 @@
 """Compares the snapshot of a shard in a backup with the live shard.
 
-A shard is a last-writer-wins map that holds a part of the keys of every sharded map. A key starts
-with a prefix that identifies its map, and its concurrent writes are sorted with the winner first.
+In both, a key starts with a prefix that identifies its sharded map, and the key's concurrent writes
+are sorted with the winner first.
 
 This module only plans the merge and the rewrite, and changes nothing.
 

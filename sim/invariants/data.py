@@ -48,7 +48,7 @@ from coterie.sim.invariants.peer_state import (
     is_syncing,
     sync_server_context,
 )
-from coterie.sim.invariants.processes import Origin
+from coterie.sim.invariants.processes import WriteSource
 from coterie.sim.value_paths import values_equal
 
 DIGEST_SAMPLING_THRESHOLD = 64
@@ -70,7 +70,7 @@ class Update(NamedTuple):
     """The position of this update among the updates of its key, in chronological order."""
     expires_at: int | None
     """The earliest virtual time at which the write may expire, or None if it has no TTL."""
-    origin: Origin
+    origin: WriteSource
 
 
 class PastContext(NamedTuple):

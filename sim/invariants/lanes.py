@@ -31,7 +31,7 @@ from coterie.gossip import Peer
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report, Rule
 from coterie.sim.invariants.exemptions import Exemptions
-from coterie.sim.invariants.processes import Origin
+from coterie.sim.invariants.processes import WriteSource
 
 
 class Totals(NamedTuple):
@@ -55,11 +55,11 @@ class LanesChecker:
         """Whether an erasure is removing stable tombstones, which it does in every lane. `purge` in
         `sim/maintenance.py` sets this flag.
         """
-        self._latest_increments: dict[str, Origin] = {}
+        self._latest_increments: dict[str, WriteSource] = {}
         self._totals: dict[bytes, Totals] = {}
         """The totals of each part, as last written."""
 
-    def on_write(self, store: Store, key: bytes, write: Write | None, origin: Origin) -> None:
+    def on_write(self, store: Store, key: bytes, write: Write | None, origin: WriteSource) -> None:
         """Check a write or a removal if `key` belongs to a part of a counter."""
         if store.schema.leaf_type(key) is not PNCounter:
             return
@@ -75,7 +75,7 @@ class LanesChecker:
         if detail and not self._exemptions.lanes_were_shared(origin.at):
             self._report(Rule.ONE_LANE_OWNER, origin.process.host.name, origin.at, detail)
 
-    def _record_removal(self, store: Store, key: bytes, lane: str, origin: Origin) -> str:
+    def _record_removal(self, store: Store, key: bytes, lane: str, origin: WriteSource) -> str:
         """Record the removal of a part, and describe the rule that it breaks, if any."""
         # The owner may not have seen an erased or archived tombstone, and then continues the part.
         if self.is_purging or _is_archived(origin.process.peer, key):
@@ -84,7 +84,7 @@ class LanesChecker:
         return self._describe_other_owner(lane, store)
 
     def _record_increment(
-        self, store: Store, key: bytes, lane: str, write: Write, origin: Origin
+        self, store: Store, key: bytes, lane: str, write: Write, origin: WriteSource
     ) -> str:
         """Record an increment or a decrement, and describe the rule that it breaks, if any."""
         _, _, _, (up, down, up_reset, down_reset, *_) = write

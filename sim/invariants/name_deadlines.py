@@ -23,7 +23,7 @@ from coterie.gossip.expiry.cutoffs import Cutoffs
 from coterie.gossip.expiry.deadlines import Deadlines, cutoffs_key, data_prefix, due_at
 from coterie.sim.environment.clocks import WALL_CLOCK_START_NS
 from coterie.sim.invariants.exemptions import Exemptions
-from coterie.sim.invariants.processes import Origin, Process
+from coterie.sim.invariants.processes import Process, WriteSource
 
 
 @dataclass(slots=True)
@@ -53,7 +53,7 @@ class Deadline:
 class Drop(NamedTuple):
     """The permanent removal of the writes that preceded a deadline."""
 
-    origin: Origin
+    origin: WriteSource
     due_at: int
 
 
@@ -118,10 +118,10 @@ class NameDeadlines:
                 deadlines = all_deadlines if is_reused else self._deadlines_in_force(process, name)
                 if any(self._may_have_passed(deadline, process, now) for deadline in deadlines):
                     self._drops.add((name, time))
-                    origin = Origin(process, now, dot_of(updates[0]))
+                    origin = WriteSource(process, now, dot_of(updates[0]))
                     yield name, Drop(origin, due_at(cutoff.deadline) - WALL_CLOCK_START_NS)
 
-    def may_remove(self, drop: Drop, change: Origin) -> bool:
+    def may_remove(self, drop: Drop, change: WriteSource) -> bool:
         """Return whether `drop` may remove a change whose writer has not seen the drop."""
         is_before_deadline = change.at <= drop.due_at + self._exemptions.clocks.slack
         return is_before_deadline or self._any_process_had_wrong_time()

@@ -71,7 +71,7 @@ class Process:
     """The end of the latest pause with a write, which could not be saved before that time."""
 
 
-class Origin(NamedTuple):
+class WriteSource(NamedTuple):
     """Where and when a write was made."""
 
     process: Process

@@ -25,7 +25,7 @@ from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Exemption, Report
 from coterie.sim.invariants.peer_state import followed_clock_offset
-from coterie.sim.invariants.processes import Origin, Process
+from coterie.sim.invariants.processes import Process, WriteSource
 
 MAX_CORRECT_CLOCK_ERROR_NS = MIN_CLOCK_STEP_NS // 2
 
@@ -162,7 +162,7 @@ class WrongClocks:
         is_half = since <= self._votes.half_wrong_until
         return self._report.exempt(Exemption.HALF_OF_CLOCKS_WRONG, when=is_half)
 
-    def may_have_shortened_ttl(self, write: Origin) -> bool:
+    def may_have_shortened_ttl(self, write: WriteSource) -> bool:
         """Return whether the writer may have changed the expiry of `write` to an earlier time.
 
         A writer adjusts its expiry times to the clock that it follows. If exactly half of the
