@@ -40,7 +40,8 @@ def find_socket(application: str) -> str:
     raise AgentUnreachableError(
         f"cannot reach the application {application!r}",
         why="none of this user's processes serves its API",
-        remedy=f"{ATTACH_HINT}, and run this command as the application's user",
+        remedy=f"{ATTACH_HINT} (a HostAgent needs only coterie[agent] installed),"
+        " and run this command as the application's user",
     )
 
 
