@@ -1,5 +1,6 @@
 """The requests that the acceptor's own thread applies, and their commits."""
 
+import copyreg
 import socket
 import sqlite3
 import sys
@@ -143,6 +144,9 @@ class Site:
 def site(tmp_path, monkeypatch):
     for name in "agent", "node", "started", "ready":
         monkeypatch.setattr(_Shared, name, None)
+    # Once another test has imported Dask, errors are pickled with tblib, which a worker refuses.
+    for kind in [kind for kind in copyreg.dispatch_table if issubclass(kind, Exception)]:
+        monkeypatch.delitem(copyreg.dispatch_table, kind)
     # On a busy machine, these timeouts would send requests to other threads, or end their wait.
     monkeypatch.setattr(caller_commits, "LOCK_TIMEOUT_SECONDS", 60)
     monkeypatch.setattr(commit_queue, "DISK_TIMEOUT_SECONDS", 60)
