@@ -30,7 +30,13 @@ SITE = "tests.adapters.socketio_site"
 
 class Client(socketio.Client):
     def __init__(self, url):
-        super().__init__(reconnection=False, handle_sigint=False, request_timeout=TIMEOUT)
+        super().__init__(
+            reconnection=False,
+            handle_sigint=False,
+            request_timeout=TIMEOUT,
+            # Validating megabytes of text in Python is so slow that the client could miss a ping.
+            websocket_extra_options={"skip_utf8_validation": True},
+        )
         self.news = Queue()
         self.on("news", self.news.put)
         self.on("echo", lambda data: data)
