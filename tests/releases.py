@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-import tarfile
-from io import BytesIO
 from pathlib import Path
 
 import pytest
@@ -79,8 +77,8 @@ def extract_release(
     result = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
     if result.returncode:
         pytest.skip("the Git history is not available")
-    with tarfile.open(fileobj=BytesIO(result.stdout)) as archive:
-        archive.extractall(directory, filter="data")
+    directory.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["tar", "-xf", "-", "-C", directory], input=result.stdout, check=True)
     if entry_point is None:
         return
     (directory / "coterie/cli").mkdir(exist_ok=True)

@@ -3,15 +3,13 @@
 import os
 import subprocess
 import sys
-import tarfile
-from io import BytesIO
 
 import pytest
 
 from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.demo.cluster import READY_LINE_PATTERN
 from coterie.node.configuration.key_derivation import new_secret
-from tests.deploy.container import ROOT
+from tests.releases import extract_release
 from tests.waiting import until
 
 COMMIT = "410f4fc"
@@ -24,12 +22,9 @@ START = "import sys; from node.command import main; sys.exit(main())"
 @pytest.fixture
 def first_release(tmp_path):
     """Return a directory with the packages of release 0.1.0."""
-    line = ["git", "archive", COMMIT, "crdt", "gossip", "node", "pyproject.toml"]
-    done = subprocess.run(line, cwd=ROOT, capture_output=True, check=False)
-    if done.returncode:
-        pytest.skip("there is no history here")
-    with tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
-        archive.extractall(tmp_path / "release", filter="data")
+    extract_release(
+        COMMIT, ["crdt", "gossip", "node", "pyproject.toml"], tmp_path / "release", None
+    )
     # Its agent needs an HTTP server that this release no longer depends on.
     install = [sys.executable, "-m", "pip", "install", "-qq", "--target", tmp_path / "release"]
     subprocess.run([*install, "hypercorn==0.18.0"], check=True)
