@@ -15,7 +15,7 @@ def stalled_downloads(source):
     def stall(peer):
         handlers = peer.components.dispatcher._member_handlers
         on_pull = handlers[Pull]
-        handlers[Pull] = lambda pull, *rest: None if pull.session else on_pull(pull, *rest)
+        handlers[Pull] = lambda pull, *rest: None if pull.request_id else on_pull(pull, *rest)
         peer.components.transport.is_congested = lambda _: True
 
     def resume(peer):
