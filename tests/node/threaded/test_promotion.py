@@ -184,14 +184,13 @@ def run(tmp_path):
     ],
 )
 def test_worker_stores_its_writes_after_the_parent_has_closed_its_node(
-    run, settings, tmp_path, method, scenario, features
+    run, settings, method, scenario, features
 ):
     assert run(OUTLIVES_NODE, method, scenario, settings(features)) is False
     with BlockingNode(Config(**settings(features))) as node:
         assert sorted(node.map("results")) == ["first", "second"]
         entries = node.sharded("results")
-        # A child that is promoted while the parent is still closing gets a directory of its own.
-        if "application" not in features or (tmp_path / "data/2").exists():
+        if "application" not in features:
             # The parent serves its own replicas until it has recovered the child's directory.
             until(lambda: entries.get("second", timeout=60), 60)
         assert dict(entries.items(timeout=60)) == {"first": 1, "second": 1}
