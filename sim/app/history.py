@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
+from hashlib import blake2b
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -30,6 +31,9 @@ from coterie.sim.app.writes import COUNTERS, NO_KEY, AppWrite, Place, mark_lost_
 from coterie.sim.environment.trace import NO_INDEX, Kind, Record, Trace
 
 DATAGRAMS_AND_COMMITS = (Kind.DELIVER, Kind.LOSE, Kind.REFUSE, Kind.BOUNCE, Kind.PERSIST)
+
+KEPT_CHARACTERS = 100
+"""How much of each end of a long string is recorded. An explanation shows less than this."""
 
 
 class Note(NamedTuple):
@@ -87,7 +91,7 @@ class History(Trace):
         self._totals: dict[bytes, list[tuple[AppWrite, int]]] = {}
         """The writes to each part of a counter, with the part's total."""
         self._shard_callers: dict[tuple[bytes, bytes], list[tuple[str, int | None]]] = {}
-        """The node and the `read_stamp` of the unexecuted sharded writes, by key and value."""
+        """The node and the `read_stamp` of the unexecuted sharded writes, by key and hash."""
         self._last_shard_write: dict[tuple[bytes, bytes], AppWrite] = {}
         self._shard_writes: set[tuple[bytes, int]] = set()
         self._shard_keys: dict[Place, tuple[int, bytes]] = {}
@@ -175,7 +179,7 @@ class History(Trace):
                 # The write has only transferred rights, or has reset an empty part.
                 return
         elif value is not DELETED:
-            write.value = value_of(value)
+            write.value = _shorten(value_of(value))
         self._add(write)
 
     def _new_write(self, node: str, *fields: Any) -> AppWrite:
@@ -193,7 +197,7 @@ class History(Trace):
             # An atomic operation or a restore. Its write is attributed to the executor.
             return put(*arguments, **options)
         _shard, key, value, *_, on_done = arguments
-        request = key, b"" if value is DELETED else pack(value)
+        request = key, _hash(value)
         caller = process.name, process.read_stamps.pop(key, None)
         self._shard_callers.setdefault(request, []).append(caller)
 
@@ -236,7 +240,7 @@ class History(Trace):
     ) -> Entry:
         replaced = write(shard_id, key, payload, stamp)
         value = value_of(payload)
-        request = key, b"" if value is DELETED else pack(value)
+        request = key, _hash(value)
         callers = self._shard_callers.get(request)
         # A retry may be executed by a second member, and expiry rewrites entries with their stamps.
         if (callers or (key, stamp) not in self._shard_writes) and self.ended_at is None:
@@ -248,7 +252,8 @@ class History(Trace):
             self._shard_keys[place] = shard_id, key
             node, read_stamp = callers.pop(0) if callers else (process.name, None)
             shard = process.peer.rebalancer.replicas.by_shard[shard_id].shard
-            fields = value, stamp, shard.last_dot(key), shard.seen.copy(), _ttl(payload, stamp)
+            dot, ttl = shard.last_dot(key), _ttl(payload, stamp)
+            fields = _shorten(value), stamp, dot, shard.seen.copy(), ttl
             self._last_shard_write[request] = self._new_write(node, place, *fields, read_stamp)
             self._add(self._last_shard_write[request])
         return replaced
@@ -350,6 +355,20 @@ class History(Trace):
     def mark_lost_writes(self) -> None:
         """Mark the writes over which a concurrent write has prevailed."""
         mark_lost_writes(self.writes, self._survivors)
+
+
+def _hash(value: Any) -> bytes:
+    return b"" if value is DELETED else blake2b(pack(value), digest_size=16).digest()
+
+
+def _shorten(value: Any) -> Any:
+    """Replace the middle of long strings by a hash, or a run would keep all data it ever wrote."""
+    if isinstance(value, str | bytes) and len(value) > 3 * KEPT_CHARACTERS:
+        middle: Any = _hash(value).hex() if isinstance(value, str) else _hash(value)
+        return value[:KEPT_CHARACTERS] + middle + value[-KEPT_CHARACTERS:]
+    if isinstance(value, dict):
+        return {key: _shorten(item) for key, item in value.items()}
+    return [*map(_shorten, value)] if isinstance(value, list) else value
 
 
 def _ttl(payload: Payload, stamp: int) -> float:

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from coterie.sim.app import SimulatedCluster, history, run
+from coterie.sim.app.runner import current_run
 
 
 def explanation(scenario, message="failed", **options):
@@ -272,3 +273,17 @@ def test_recording_changes_no_trace_hash(monkeypatch):
     recorded = run(main).trace_hash
     monkeypatch.setattr(history.History, "attach", lambda *_: None)
     assert run(main).trace_hash == recorded
+
+
+def test_history_keeps_only_the_ends_of_large_values():
+    async def main():
+        async with SimulatedCluster(1) as cluster:
+            page = "<" + "x" * 100_000 + ">"
+            cluster["n0"].map("pages")["home"] = {"html": [page]}
+            await cluster["n0"].sharded("pages").put("home", page.encode())
+            return vars(current_run().history)
+
+    recorded = run(main)
+    assert len(recorded["writes"]) == 2
+    assert "x>" in repr(recorded["writes"][0].value)
+    assert all("x" * 1000 not in repr(recorded[name]) for name in ("writes", "_shard_callers"))
