@@ -281,9 +281,8 @@ def test_history_keeps_only_the_ends_of_large_values():
             page = "<" + "x" * 100_000 + ">"
             cluster["n0"].map("pages")["home"] = {"html": [page]}
             await cluster["n0"].sharded("pages").put("home", page.encode())
-            return vars(current_run().history)
+            recorded = current_run().history
+            assert ["x>" in repr(write.value) for write in recorded.writes] == [True, True]
+            assert "x" * 1000 not in repr((recorded.writes, recorded._shard_callers))
 
-    recorded = run(main)
-    assert len(recorded["writes"]) == 2
-    assert "x>" in repr(recorded["writes"][0].value)
-    assert all("x" * 1000 not in repr(recorded[name]) for name in ("writes", "_shard_callers"))
+    run(main)
