@@ -14,8 +14,12 @@ from tests.architecture import PACKAGES, read, violations
 ROOT = Path(__file__).parent.parent
 
 
-def test_source_follows_the_architecture_rules() -> None:
-    modules = read(ROOT)
+@pytest.fixture(scope="module")
+def modules():
+    return read(ROOT)
+
+
+def test_source_follows_the_architecture_rules(modules) -> None:
     assert {module.package for module in modules} == set(PACKAGES)
     assert violations(modules) == []
 
@@ -227,12 +231,11 @@ def test_source_and_manual_use_no_retired_word() -> None:
     assert found == []
 
 
-def test_each_term_is_defined_once_in_the_glossary_or_in_a_package() -> None:
+def test_each_term_is_defined_once_in_the_glossary_or_in_a_package(modules) -> None:
     """A docstring defines a term by setting it in italics."""
-    root = Path(__file__).parent.parent
-    glossary = (root / "docs/reference/glossary.md").read_text("utf-8")
+    glossary = (ROOT / "docs/reference/glossary.md").read_text("utf-8")
     found = [(term, "glossary") for term in re.findall(r"\*\*(.+?)\*\*", glossary)]
-    for module in read(root):
+    for module in modules:
         if module.package != "tests":
             text = re.sub(r"`[^`]*`", "", ast.get_docstring(module.tree) or "")
             terms = re.findall(r"(?<![\w*])\*([^\s*][^*]*)\*(?![\w*])", text)

@@ -103,6 +103,7 @@ import coterie.agent.access.certificates
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "path",
     ["_thread_cache", "_thread_cache.THREAD_CACHE", "_thread_cache.THREAD_CACHE._idle_workers"],
