@@ -82,14 +82,7 @@ def requirements(extras, *, lowest):
 def check(name, *, quick):
     """Create the environment `name`, and run its tests."""
     lowest, directory = name == "lowest", ROOT / "build/matrix" / name
-    run(
-        find_python(VERSIONS[0] if lowest else name),
-        "-m",
-        "venv",
-        "--clear",
-        "--without-pip",
-        directory,
-    )
+    run(find_python(VERSIONS[0] if lowest else name), "-m", "venv", "--clear", directory)
     python = directory / "bin/python"
     pins = re.findall(
         r"^([\w.-]+)(==\S+)", (ROOT / "requirements.lock").read_text("utf-8"), re.MULTILINE
@@ -97,7 +90,7 @@ def check(name, *, quick):
     constraints = directory / "constraints.txt"
     constraints.write_text("".join(f"{n}{pin}\n" for n, pin in pins if not lowest or n in TOOLS))
     extras = [each for each in EXTRAS if not (quick and each in LARGE_EXTRAS)]
-    pip = sys.executable, "-m", "pip", "--python", python, "install", "-qq", "--no-compile"
+    pip = python, "-m", "pip", "--disable-pip-version-check", "install", "-qq", "--no-compile"
     run(*pip, "-c", constraints, *TOOLS, *requirements(extras, lowest=lowest))
     run(*pip, "--no-build-isolation", "--no-deps", "-e", ".")
     pytest = python, "-m", "pytest", "-q", "-p", "no:cacheprovider"
