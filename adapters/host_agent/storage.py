@@ -13,7 +13,7 @@ from typing import BinaryIO
 from coterie.adapters.host_agent import files
 from coterie.adapters.host_agent.launch import Launch
 from coterie.adapters.host_agent.protocol import monotonic
-from coterie.node import BlockingNode, NodeError, internal_api
+from coterie.node import BlockingNode, CopiesUnreachable, NodeError, internal_api
 from coterie.node.configuration.user_files import read_bytes
 from coterie.node.logs.events import log_event
 
@@ -63,7 +63,15 @@ def merge_left_snapshot(node: BlockingNode, paths: list[Path]) -> list[Path]:
         return []
     try:
         with open(path, "rb") as snapshot:
-            internal_api.load_snapshot(node, snapshot)
+            try:
+                internal_api.load_snapshot(node, snapshot)
+            except CopiesUnreachable:
+                # The previous agent has handed its shards to a second agent, which has then exited
+                # too, and may never return. The snapshot has the entries of those shards.
+                for name in internal_api.awaited_on_this_host(node):
+                    with suppress(ValueError):
+                        node.force_leave(name)
+                internal_api.load_snapshot(node, snapshot)
         internal_api.block_for_commit(node)
     except (NodeError, OSError) as error:
         # If the node has failed, the next node needs the snapshot.
