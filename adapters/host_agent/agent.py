@@ -204,6 +204,10 @@ class Agent:
         try:
             # The workers' operations run on the node that is passed to `use`.
             use(node)
+            if self._main_agent is None:
+                storage.stop_waiting_for_paired_agents(self._application, node)
+            else:
+                storage.record_pair(self._application, node)
             if snapshot is not None:
                 internal_api.load_snapshot(node, snapshot)
             if self._main_agent is None:

@@ -13,7 +13,7 @@ from typing import BinaryIO
 from coterie.adapters.host_agent import files
 from coterie.adapters.host_agent.launch import Launch
 from coterie.adapters.host_agent.protocol import monotonic
-from coterie.node import BlockingNode, CopiesUnreachable, NodeError, internal_api
+from coterie.node import BlockingNode, NodeError, internal_api
 from coterie.node.configuration.user_files import read_bytes
 from coterie.node.logs.events import log_event
 
@@ -57,21 +57,35 @@ def leave_snapshot(application: str, snapshot: BinaryIO, *, may_use_disk: bool) 
         raise error
 
 
+def record_pair(application: str, second_agent: BlockingNode) -> None:
+    """Record the member IDs of `second_agent` and of the main agent, whose lock file has its ID."""
+    ids = {second_agent.id}
+    for path in files.paths_of(application, files.AGENT_LOCK):
+        with suppress(OSError):
+            ids.add(read_bytes(path).decode())
+    for each in ids - {""}:
+        files.touch(files.paths_of(application, files.PAIRED + each))
+
+
+def stop_waiting_for_paired_agents(application: str, node: BlockingNode) -> None:
+    """Let the shards that wait for another agent of this host use the replicas of `node`.
+
+    A main agent that stops hands its shards to a second agent, such as that of a cron job, which
+    then exits too. Waiting for it would make every sharded read a miss until the job runs again.
+    """
+    for name, member in internal_api.blocking_members(node).items():
+        if any(map(os.path.exists, files.paths_of(application, files.PAIRED + member))):
+            with suppress(ValueError):
+                node.force_leave(name)
+
+
 def merge_left_snapshot(node: BlockingNode, paths: list[Path]) -> list[Path]:
     """Merge the snapshot that `leave_snapshot` has left at `paths`, and return what to delete."""
     if (path := next(filter(os.path.exists, paths), None)) is None:
         return []
     try:
         with open(path, "rb") as snapshot:
-            try:
-                internal_api.load_snapshot(node, snapshot)
-            except CopiesUnreachable:
-                # The previous agent has handed its shards to a second agent, which has then exited
-                # too, and may never return. The snapshot has the entries of those shards.
-                for name in internal_api.awaited_on_this_host(node):
-                    with suppress(ValueError):
-                        node.force_leave(name)
-                internal_api.load_snapshot(node, snapshot)
+            internal_api.load_snapshot(node, snapshot)
         internal_api.block_for_commit(node)
     except (NodeError, OSError) as error:
         # If the node has failed, the next node needs the snapshot.

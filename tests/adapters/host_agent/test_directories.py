@@ -54,16 +54,18 @@ def test_site_takes_over_when_the_job_exits(host):
 
 
 @pytest.mark.long
-def test_site_keeps_its_sharded_data_if_its_agent_stops_beside_a_job(host):
+@pytest.mark.parametrize("has_job_ended", [False, True])
+def test_site_keeps_its_sharded_data_if_its_agent_stops_beside_a_job(host, has_job_ended):
     site = host.start_worker(data_dir="data")
     keys, main_agent = site("fill()"), host.agent
     job = host.start_worker(cwd="home", data_dir="data")
     job("log_in()")
     agents = host.agents()
     assert len(agents) == 2
+    if has_job_ended:
+        job.stop()
     main_agent.terminate()
     until(lambda: all(map(has_exited, agents)), 90)
-    job.stop()
     assert site(f"contents({keys})") == CONTENTS
     assert "host_agent.data_lost" not in site("events()")
 
