@@ -61,13 +61,13 @@ class Member(threading.Thread):
         self._config = Config(
             name=self.name, bind="127.0.0.1:0", join=[join], secret=secret, **settings
         )
-        self._started, self._ending = threading.Event(), trio.Event()
+        self._node_started, self._ending = threading.Event(), trio.Event()
         self._token: Any = None
         self._node: Node | None = None
 
     def __enter__(self) -> Self:
         self.start()
-        assert self._started.wait(20), "the member inside does not start"
+        assert self._node_started.wait(20), "the member inside does not start"
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -82,7 +82,7 @@ class Member(threading.Thread):
         async with Node(self._config) as self._node:
             self._node.answer("soak", lambda _: "here")
             self._token = trio.lowlevel.current_trio_token()
-            self._started.set()
+            self._node_started.set()
             await self._ending.wait()
 
     @property
