@@ -394,7 +394,7 @@ class Agent:
         )
 
     def _must_exit(self, workers: set[str]) -> bool:
-        # Give this node and that of the other agent time to find each other.
+        # Give this node and the other agent's node time to find each other.
         if monotonic() > (self._displaced_at or monotonic()) + DELETED_FILES_SECONDS:
             return True
         if self._is_service:
@@ -409,7 +409,7 @@ class Agent:
         )
 
     def _may_block_other_user(self) -> bool:
-        """Return whether this agent may be that of a command, and loses nothing by exiting."""
+        """Return whether this agent may belong to a command, and loses nothing by exiting."""
         if (data_dir := self._launch.data_dir) is None:
             return not self._server.has_served and not self._has_data()
         with suppress(OSError):

@@ -7,7 +7,7 @@
     agent-N.service      modified twice a second while a service runs
     agent-N.stopped      modified when an agent has exited after SIGTERM
     agent-N.snapshot     the data that such an agent has left for its successor
-    agent-N.paired-ID    the member ID has run as a second agent, or as a main agent beside one
+    agent-N.paired-ID    exists if the agent with that member ID has run beside another agent
 
 N identifies the network namespace. The files are mirrored in all of the application's runtime
 directories, because a process may see only some of them. Only the current user can access those
