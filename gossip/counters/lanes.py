@@ -303,7 +303,8 @@ class Lanes:
 
         def has_owner(lane: str) -> bool:
             if lane in self._records:
-                return self._records[lane].owner in running
+                # A recipient never catches up if a crash has destroyed updates that it waits for.
+                return self._records[lane].owner in running and lane not in self._unchecked
             # A lane without a record belongs to its creator, after which it is named.
             return lane.startswith(running) and not self._map.versions(lane)
 
