@@ -48,7 +48,8 @@ A6. Near a fault, a leave or a start need not restore the second replica, and a 
 A7. A read may see an expiry `EXPIRY_TOLERANCE_SECONDS` early or late. A lease is not changed from
     that long before its deadline until `EXPIRY_PRECISION_SECONDS` after it. Of two writes within
     `TIMESTAMP_TOLERANCE_SECONDS`, either may win.
-A8. An erasure may be incomplete near a fault, or wait for members that started or stopped.
+A8. An erasure may be incomplete near a fault, or wait for members that started or stopped. It does
+    not cover the memory of a process that has announced its leave, and is no longer a member.
 A9. A recovery gets `WAIT_TIMEOUT_SECONDS` for each step, and so does a start.
 A10. After a fault, rights of a bounded counter may have no heir (DATA-42).
 A11. A member counts toward the copies that other members promise from `DISCOVERY_SECONDS` after it

@@ -189,7 +189,8 @@ class Promises:
             is_intact = process.files is process.slot.files
             if is_intact and any(encoded in k + v for k, v in _records(process).items()):
                 self._fail(f"{event}, but {text!r} is on the disk of {process}")
-            if process in self._fleet.alive and (peer := process.runtime.peer):
+            peer = process in self._fleet.alive and process.runtime.peer
+            if peer and peer.components.membership.me.state.running:  # A8
                 shards = [each.shard for each in peer.rebalancer.replicas.by_shard.values()]
                 entries = [(key, each.writes(key)) for each in shards for key in each.all_keys()]
                 if text in repr((peer.store.entries, peer.store.removals, peer.store.log, entries)):
