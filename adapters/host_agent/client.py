@@ -59,6 +59,7 @@ from coterie.node.threaded.process_family import (
     Role,
     as_service_user,
     current_fork,
+    protect_celery_exit,
     when_worker_is_set_up,
 )
 from coterie.node.unix import register_at_fork
@@ -437,6 +438,7 @@ class AgentClient:
             if is_master:
                 return
         self._watching_pid = os.getpid()
+        protect_celery_exit()
         _start_thread(self._restart_agent)
 
     def _restart_agent(self) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import gc
 import os
+import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -260,6 +261,26 @@ def extend_celery_start(pool: Any) -> None:
     """Keep Celery from killing a child that is starting its node, unless the user set the limit."""
     if getattr(pool, "_proc_alive_timeout", None) == CELERY_DEFAULT_START_SECONDS:
         pool._proc_alive_timeout = CELERY_START_SECONDS
+
+
+def protect_celery_exit() -> None:
+    """Keep the threads of coterie from receiving the signal that ends a child of Celery.
+
+    An exiting child reports its exit under a lock that it shares with the master, which responds
+    with `SIGTERM`. The child blocks the signal meanwhile, but only in its main thread. If another
+    thread received the signal, the child would die with the lock, and the master could never stop.
+    """
+    if celery := sys.modules.get("celery.signals"):
+        celery.worker_process_shutdown.connect(_redirect_sigterm_to_main_thread)
+
+
+def _redirect_sigterm_to_main_thread(**_: object) -> None:
+    # Python runs every handler in the main thread, and `raise_signal` signals the calling thread.
+    def redirect(*_: object) -> None:
+        signal.signal(signal.SIGTERM, previous)
+        signal.raise_signal(signal.SIGTERM)
+
+    previous = signal.signal(signal.SIGTERM, redirect)
 
 
 def _after_fork_in_parent() -> None:

@@ -1,5 +1,6 @@
 """Exit handlers can use a node, whenever they were registered."""
 
+import signal
 import subprocess
 import sys
 
@@ -30,3 +31,29 @@ def test_write_of_an_exit_handler_is_delivered(application, body):
         assert "Traceback" not in result.stderr
         assert node.counter("exits").value == 1
         assert {each.name: each.state for each in node.members()}["script"] == "left"
+
+
+CELERY_EXIT = """
+import os, signal, sys, threading, time
+from celery.signals import worker_process_shutdown
+from coterie import BlockingNode, Config
+
+BlockingNode(Config.local(sys.argv[1])).start()
+threading.Thread(target=time.sleep, args=[60], daemon=True).start()
+worker_process_shutdown.send(None)
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+os.kill(os.getpid(), signal.SIGTERM)
+while not signal.sigpending():
+    pass
+print("released the lock", flush=True)
+signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
+while True:
+    pass
+"""
+
+
+@pytest.mark.slow
+def test_exiting_celery_child_is_not_terminated_while_it_blocks_the_signal(application):
+    command = [sys.executable, "-c", CELERY_EXIT, application]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert (result.stdout, result.returncode) == ("released the lock\n", -signal.SIGTERM)
