@@ -14,7 +14,7 @@ from coterie.gossip.wire.envelope import (
     Sealer,
     nonce_of,
 )
-from coterie.gossip.wire.messages import DecodedDatagram, Message, decode_datagram, encode
+from coterie.gossip.wire.messages import DecodedDatagram, decode_datagram
 
 
 class Wiretap:
@@ -46,12 +46,3 @@ class Wiretap:
         if plaintext is None:
             raise Dropped("unopened")
         return decode_datagram(plaintext)
-
-
-def build_datagram(peer: Peer, name: str, message: Message) -> bytes:
-    """Return `message` encrypted by `peer` for the known member `name`, without sending it."""
-    recipient = peer.components.membership.get(name)
-    assert recipient is not None
-    datagram = peer.components.outbox.send(recipient, encode(message))
-    peer.components.outbox.effects.pop()
-    return datagram

@@ -26,10 +26,10 @@ from coterie.gossip.wire.messages import Claims, encode_sender
 from coterie.node import Config, Node
 from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.peer_clock import clock
-from coterie.sim.environment.wiretap import build_datagram
 from tests.agent import recording
 from tests.agent.recording import Member, Relay
 from tests.forked_agents import start_unforked
+from tests.gossip.virtual_network import build_datagram
 from tests.waiting import until
 
 CLONE = Path(__file__).with_name("clone.py")
