@@ -271,16 +271,17 @@ def protect_celery_exit() -> None:
     thread received the signal, the child would die with the lock, and the master could never stop.
     """
     if celery := sys.modules.get("celery.signals"):
-        celery.worker_process_shutdown.connect(_redirect_sigterm_to_main_thread)
+        celery.worker_process_shutdown.connect(_redirect_signal_to_main_thread)
 
 
-def _redirect_sigterm_to_main_thread(**_: object) -> None:
+def _redirect_signal_to_main_thread(**_: object) -> None:
     # Python runs every handler in the main thread, and `raise_signal` signals the calling thread.
-    def redirect(*_: object) -> None:
-        signal.signal(signal.SIGTERM, previous)
-        signal.raise_signal(signal.SIGTERM)
+    def redirect(number: int, _: object) -> None:
+        signal.signal(number, previous)
+        signal.raise_signal(number)
 
-    previous = signal.signal(signal.SIGTERM, redirect)
+    number = getattr(sys.modules.get("billiard.common"), "TERM_SIGNAL", signal.SIGTERM)
+    previous = signal.signal(number, redirect)
 
 
 def _after_fork_in_parent() -> None:
