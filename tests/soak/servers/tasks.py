@@ -4,12 +4,19 @@ import os
 import threading
 import time
 
+from billiard.synchronize import SemLock
 from celery import Celery
 from celery.signals import worker_ready
 
 from tests.soak.servers import application
 
 POLL_SECONDS = 0.05
+
+# With a broker that needs no event loop, Celery's children share the locks of two queues. billiard
+# wraps these methods in Python, so `SIGTERM` can end a child before its `with` block has begun, and
+# the master then waits for the lock forever. The methods of the C object cannot be interrupted.
+SemLock.__enter__ = property(lambda lock: lock._semlock.__enter__)
+SemLock.__exit__ = property(lambda lock: lock._semlock.__exit__)
 
 app = Celery(broker="memory://")
 app.conf.update(
