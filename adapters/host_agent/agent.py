@@ -99,6 +99,7 @@ class Agent:
         """Releases the locks that keep other agents from starting."""
         self._main_agent: Channel | None = None
         """The connection with which a second agent notices the exit of the main agent."""
+        self._paired_directories: list[str] = []
         self._node: BlockingNode | None = None
         """The node, or None if it has not started."""
         self._database: tuple[Path, object] | None = None
@@ -182,6 +183,7 @@ class Agent:
             return False
         self._main_agent.sock.settimeout(0)
         main = ask(channel, DESCRIBE) or {}
+        self._paired_directories = [*filter(None, (self._launch.data_dir, main.get("data_dir")))]
         shared = {name: main[name] for name in ("cluster", "secret") if name in main}
         self._config = replace(embedded_config(self._config), http=None, health=None, **shared)
         log.warning(
@@ -204,10 +206,10 @@ class Agent:
         try:
             # The workers' operations run on the node that is passed to `use`.
             use(node)
-            if self._main_agent is None:
-                storage.stop_waiting_for_paired_agents(self._application, node)
-            else:
-                storage.record_pair(self._application, node)
+            if self._main_agent is not None:
+                storage.record_pair(self._application, node, self._paired_directories)
+            elif self._launch.data_dir is not None:
+                storage.stop_waiting_for_paired_agents(node, self._launch.data_dir)
             if snapshot is not None:
                 internal_api.load_snapshot(node, snapshot)
             if self._main_agent is None:

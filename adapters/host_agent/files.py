@@ -7,7 +7,6 @@
     agent-N.service      modified twice a second while a service runs
     agent-N.stopped      modified when an agent has exited after SIGTERM
     agent-N.snapshot     the data that such an agent has left for its successor
-    agent-N.paired-ID    exists if the agent with that member ID has run beside another agent
 
 N identifies the network namespace. The files are mirrored in all of the application's runtime
 directories, because a process may see only some of them. Only the current user can access those
@@ -49,7 +48,7 @@ from coterie.node.storage.file_owners import open_private
 from coterie.node.unix import fcntl
 
 SOCKET, AGENT_LOCK, START_LOCK, WORKERS = "sock", "lock", "start", "workers-"
-SERVICE, STOPPED, SNAPSHOT, PAIRED = "service", "stopped", "snapshot", "paired-"
+SERVICE, STOPPED, SNAPSHOT = "service", "stopped", "snapshot"
 
 MAX_SOCKET_PATH_BYTES = 100
 

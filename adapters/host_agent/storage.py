@@ -57,26 +57,29 @@ def leave_snapshot(application: str, snapshot: BinaryIO, *, may_use_disk: bool) 
         raise error
 
 
-def record_pair(application: str, second_agent: BlockingNode) -> None:
-    """Record the member IDs of `second_agent` and of the main agent, whose lock file has its ID."""
+def record_pair(application: str, second_agent: BlockingNode, data_dirs: list[str]) -> None:
+    """Record the member IDs of both agents in their data directories, which survive a reboot."""
     ids = {second_agent.id}
     for path in files.paths_of(application, files.AGENT_LOCK):
         with suppress(OSError):
             ids.add(read_bytes(path).decode())
-    for each in ids - {""}:
-        files.touch(files.paths_of(application, files.PAIRED + each))
+    files.touch([_pair_path(path, each) for path in data_dirs for each in ids - {""}])
 
 
-def stop_waiting_for_paired_agents(application: str, node: BlockingNode) -> None:
+def stop_waiting_for_paired_agents(node: BlockingNode, data_dir: str) -> None:
     """Let the shards that wait for another agent of this host use the replicas of `node`.
 
     A main agent that stops hands its shards to a second agent, such as that of a cron job, which
     then exits too. Waiting for it would make every sharded read a miss until the job runs again.
     """
     for name, member in internal_api.blocking_members(node).items():
-        if any(map(os.path.exists, files.paths_of(application, files.PAIRED + member))):
+        if os.path.exists(_pair_path(data_dir, member)):
             with suppress(ValueError):
                 node.force_leave(name)
+
+
+def _pair_path(data_dir: str, member_id: str) -> Path:
+    return Path(data_dir, f"agent-{member_id}.paired")
 
 
 def merge_left_snapshot(node: BlockingNode, paths: list[Path]) -> list[Path]:

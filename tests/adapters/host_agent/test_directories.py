@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 
+from coterie.node.local_group.runtime_dirs import group_directories
 from tests.adapters.host_agent.hosts import CONTENTS, has_exited
 from tests.waiting import until
 
@@ -66,6 +67,12 @@ def test_site_keeps_its_sharded_data_if_its_agent_stops_beside_a_job(host, has_j
         job.stop()
     main_agent.terminate()
     until(lambda: all(map(has_exited, agents)), 90)
+    if has_job_ended:
+        # A reboot also empties the runtime directories.
+        site.stop()
+        for directory in group_directories(host.application):
+            shutil.rmtree(directory, ignore_errors=True)
+        site = host.start_worker(data_dir="data")
     assert site(f"contents({keys})") == CONTENTS
     assert "host_agent.data_lost" not in site("events()")
 
