@@ -18,6 +18,6 @@ def suite(directory: Path, text: str, *options: str) -> subprocess.CompletedProc
         cwd=directory,
         capture_output=True,
         text=True,
-        timeout=150,
+        timeout=600,
         check=False,
     )

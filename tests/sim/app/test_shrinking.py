@@ -195,12 +195,21 @@ EVIDENCE = {
 }
 
 
+CPU_TIME_BUDGET = """
+import time
+from coterie.sim.app import runner, shrinking
+
+runner.perf_counter = shrinking.perf_counter = time.process_time
+"""
+"""On a busy host, the time limit of shrinking must not include the time of other processes."""
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("name", EVIDENCE)
 def test_default_faults_find_and_explain_a_mistake(tmp_path, name):
     options = shlex.split(f"-x --sim-seed 0:30 -k '{name} and mistaken'")
-    output = run_suite(tmp_path, MISTAKES, *options)
-    assert int(re.search(r"shrunk from \d+ faults to (\d+)", output)[1]) <= 3
+    output = run_suite(tmp_path, MISTAKES + CPU_TIME_BUDGET, *options)
+    assert re.search(r"shrunk from \d+ faults to [0-3]\b", output), output
     assert re.search(EVIDENCE[name], output), output
 
 
