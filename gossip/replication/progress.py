@@ -83,6 +83,10 @@ class MemberProgress:
             self._covered_report, self._pending_report = self._pending_report, self.reported
         return self._covered_report
 
+    def discard_earlier_reports(self) -> None:
+        """Make `latest_report_within` wait until the local context covers `reported`."""
+        self._covered_report = self._pending_report = None
+
 
 class Exchanges(Protocol):
     """A part of replication that keeps track of its exchanges with each member."""

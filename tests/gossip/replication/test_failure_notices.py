@@ -49,6 +49,19 @@ def test_delete_wins_although_members_were_replaced_during_the_partition(replace
     assert not any(map(has_tombstone, sim.nodes))
 
 
+@pytest.mark.parametrize("delay", [1.2, 2.8])
+def test_delete_wins_if_the_put_arrives_after_the_leave_of_its_writer(delay):
+    sim = partition_with_unsent_put()
+    sim.link("n0", "n1", delay=delay)
+    sim.link("n2", "n1", loss=1.0)
+    sim.heal()
+    sim["n2"].leave()
+    sim.run(90.0)
+    assert [sim[name].map("m").get("k") for name in ("n0", "n1")] == [None] * 2
+    assert not has_tombstone(sim["n0"])
+    assert not has_tombstone(sim["n1"])
+
+
 def test_force_leave_removes_the_notice():
     sim = partition_with_unsent_put()
     replace_members(sim, ["n1"])
