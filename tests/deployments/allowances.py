@@ -56,6 +56,8 @@ A11. A member counts toward the copies that other members promise from `DISCOVER
     has become ready, not counting faults. A saved session must reach all of those members only if
     the saving member is ready, and no fault is near.
 A12. Near a fault, a node may start without the data after `SEED_WAIT_SECONDS`, but is not ready.
+    The data of a large setup can fill a link for more than `READY_TIMEOUT_SECONDS`. The calls of a
+    new member may then fail until the transfer ends.
 A13. If a deadline is set and passes during a split, or passes before a member is ready, that member
     may still read its own earlier writes to the name (DATA-50). This lasts for `AFTERMATH_SECONDS`
     longer, and the member does not change that lease meanwhile.
@@ -103,8 +105,11 @@ MAX_FREEING_SECONDS = 30.0
 
 QUOTA_EMBARGO_SECONDS = 3.1
 
-MAX_START_SECONDS = 11.0
-"""The default of the setting `ready_timeout`, plus the wait for a counter lane."""
+READY_TIMEOUT_SECONDS = 10.0
+"""The default of the setting `ready_timeout`."""
+
+MAX_START_SECONDS = READY_TIMEOUT_SECONDS + 1
+"""A start also waits for a counter lane."""
 
 MAX_HANDOFF_SECONDS = 25.0
 

@@ -11,9 +11,11 @@ from dataclasses import dataclass
 import trio
 from trio import current_time
 
+from coterie.node.concurrency.initial_data import InitialDataMissing
 from tests.deployments.allowances import (
     AFTERMATH_SECONDS,
     DISCOVERY_SECONDS,
+    READY_TIMEOUT_SECONDS,
     WAIT_TIMEOUT_SECONDS,
     replication_lag,
 )
@@ -156,6 +158,9 @@ class Timeline:
     def on_failed_call(self, process: Process, began: float, error: Exception, needed=1) -> None:
         """Fail unless a fault or a lack of `needed` members explains `error` (A1)."""
         self.counts["failed calls"] += 1
+        has_timed_out = current_time() - process.spawned_at >= READY_TIMEOUT_SECONDS
+        if self.fleet.setup.is_large and has_timed_out and isinstance(error, InitialDataMissing):
+            return  # A12
         ready = self.ready_since(began)
         if len(ready) >= needed and not self.has_fault_since(began):
             self.fail(f"a call of {began:.3f} at {process} failed, with {ready} ready: {error!r}")
