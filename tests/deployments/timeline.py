@@ -158,7 +158,7 @@ class Timeline:
     def on_failed_call(self, process: Process, began: float, error: Exception, needed=1) -> None:
         """Fail unless a fault or a lack of `needed` members explains `error` (A1)."""
         self.counts["failed calls"] += 1
-        has_timed_out = current_time() - process.spawned_at >= READY_TIMEOUT_SECONDS
+        has_timed_out = round(current_time() - process.spawned_at, 3) >= READY_TIMEOUT_SECONDS
         if self.fleet.setup.is_large and has_timed_out and isinstance(error, InitialDataMissing):
             return  # A12
         ready = self.ready_since(began)
