@@ -20,6 +20,7 @@ import pytest
 from coterie.agent.client import AgentProblemError
 from coterie.agent.diagnosis import findings
 from coterie.agent.diagnosis.findings import Finding
+from coterie.cli import applications
 from coterie.cli.demo.cluster import Agent
 from coterie.cli.diagnosis import offline_checks, top
 from coterie.cli.subcommands import diagnosis
@@ -110,6 +111,22 @@ def test_doctor_takes_agent_address_from_config_file(
     file.write_text('nam = "x"')
     code, lines = run_lines(capsys, "doctor", "--config", str(file))
     assert (code, lines) == (1, [f"settings: nam: no such setting in '{file}'; try: use name"])
+
+
+def test_search_for_applications_skips_a_directory_that_is_deleted_meanwhile(tmp_path, monkeypatch):
+    for name in ("deleted", "running"):
+        (tmp_path / name).mkdir(0o700)
+    (tmp_path / "running/1").write_text(f"127.0.0.1:7 {applications.network_namespace()}")
+    monkeypatch.setattr(applications, "group_directories", lambda name: [tmp_path / name])
+    scandir = os.scandir
+
+    def delete_and_scan(path):
+        if Path(path).name == "deleted":
+            os.rmdir(path)
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", delete_and_scan)
+    assert [*applications.registered_processes()] == [("running", "127.0.0.1:7")]
 
 
 def test_offline_doctor_reports_low_disk_space(
