@@ -5,7 +5,7 @@
 3. Key ownership is guaranteed only once views agree, so it gets `AGREEMENT_TIMEOUT_SECONDS`.
 4. A pause counts as a partition (COORD-24, SHARD-1), so nothing is written during a pause, or
    afterwards until the views agree. Reads do not wait.
-5. The logs may have the errors in `SERVER_ERROR_PATTERN`, and no others.
+5. The logs may have the errors that `remove_allowed_errors` removes, and no others.
 6. A service gets `STOP_SECONDS` to stop. Celery gets no call while it stops, because its workers
    abort their tasks on `SIGTERM`. `tasks.py` repairs a race in Celery's own shutdown.
 7. A site without `data_dir` never stops both services, and its agent is never killed.
@@ -30,16 +30,22 @@ SHARD_TIMEOUT_SECONDS = 20
 AGREEMENT_TIMEOUT_SECONDS = 30
 """The time until all workers list the same members, and each key has exactly one owner."""
 
-SERVER_ERROR_PATTERN = re.compile(
-    r"^.* Process 'ForkPoolWorker-\d+' pid:\d+ exited with 'signal (?:9|15).*"
-    r"|^.* WorkerLostError\('Worker exited prematurely: signal (?:9|15).*\n(?:(?!\d{4}-).*\n)+?"
+LOST_TASK = (
+    r"^.* WorkerLostError\('Worker exited prematurely: {}.*\n(?:(?!\d{{4}}-).*\n)+?"
     r"billiard.exceptions.WorkerLostError.*"
-    r"|^.* WorkerLostError\('Worker exited prematurely: exitcode 0.*\n(?:(?!\d{4}-).*\n)+"
-    r"(?=.* WorkerLostError\('Worker exited prematurely: signal 9)",
-    re.MULTILINE,
 )
-"""Matches Celery's reports of a worker that the history has signaled, and of that worker's task.
 
-If a second worker is killed before Celery reports the first worker's task, Celery forgets the first
-signal. It then reports that task with exit code 0, directly before the task of the second worker.
-"""
+SIGNALED_WORKER = r"^.* Process 'ForkPoolWorker-\d+' pid:\d+ exited with 'signal (?:9|15).*"
+
+
+def remove_allowed_errors(log):
+    """Remove Celery's reports of the workers that the history has signaled, and of their tasks.
+
+    If another worker exits before Celery reports the task of a killed worker, Celery forgets the
+    signal, and reports that task with exit code 0. Each killed worker excuses one such report.
+    """
+    kills = log.count("exited with 'signal 9") - log.count("('Worker exited prematurely: signal 9")
+    for _ in range(kills):
+        log = re.sub(LOST_TASK.format("exitcode 0"), "", log, count=1, flags=re.MULTILINE)
+    pattern = f"{SIGNALED_WORKER}|{LOST_TASK.format('signal (?:9|15)')}"
+    return re.sub(pattern, "", log, flags=re.MULTILINE)

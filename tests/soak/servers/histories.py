@@ -17,7 +17,7 @@ from random import Random
 from typing import NamedTuple
 
 from tests.adapters.host_agent.hosts import freeze, has_exited, kill
-from tests.soak.servers.allowances import SERVER_ERROR_PATTERN
+from tests.soak.servers.allowances import remove_allowed_errors
 from tests.soak.servers.checker import Checker, check_ownership
 from tests.soak.servers.site import Site, wait_for_exit, wait_until
 
@@ -318,7 +318,7 @@ def run_server_history(seed, operations=()):
                 failures.append(f"step {step} ({name}): {error!r}")
                 (directory / "traceback").write_text(traceback.format_exc())
                 break
-        failures += ERROR_LINE_PATTERN.findall(SERVER_ERROR_PATTERN.sub("", site.log.read_text()))
+        failures += ERROR_LINE_PATTERN.findall(remove_allowed_errors(site.log.read_text()))
     outcome = f"FAILED, logs in {directory}" if failures else "passed"
     print(f"  {outcome} after {time.monotonic() - began:.0f} s", flush=True)
     if not failures:
