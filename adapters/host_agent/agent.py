@@ -100,6 +100,7 @@ class Agent:
         self._main_agent: Channel | None = None
         """The connection with which a second agent notices the exit of the main agent."""
         self._paired_directories: list[str] = []
+        """In a second agent, its own data directory and the main agent's data directory."""
         self._node: BlockingNode | None = None
         """The node, or None if it has not started."""
         self._database: tuple[Path, object] | None = None
