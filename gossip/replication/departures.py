@@ -23,43 +23,61 @@ from .progress import ProgressTracker
 
 
 class Departures:
-    """Remembers the last causal context of each relevant process that has no data directory.
+    """Remembers the last causal context of each member without a data directory that has gone.
 
     Args:
-        on_delay_end: Called when more updates may have become stable.
+        truncate: Computes the stable updates, and calls `update` for that purpose.
     """
 
     def __init__(
-        self, shared: PeerContext, progress: ProgressTracker, on_delay_end: Callable[[int], None]
+        self, shared: PeerContext, progress: ProgressTracker, truncate: Callable[[int], None]
     ) -> None:
         self._shared = shared
         self._timers = shared.timers.scope(Departures)
         self._progress = progress
-        self._on_delay_end = on_delay_end
-        self._relevant: dict[tuple[str, int], CausalContext] = {}
-        """The contexts by the name and the epoch of their process."""
+        self._truncate = truncate
+        self._stopped: dict[str, CausalContext] = {}
+        """The context of each stopped or absent member whose delay has not begun."""
+        self._were_absent: set[str] = set()
+        """The members in `_stopped` that have been absent."""
         self.recent: deque[tuple[int, CausalContext]] = deque()
-        """The end of the delay and the context of each process that has gone, oldest first."""
+        """The end of the delay and the context of each member that has gone, oldest first."""
 
-    def update(self, local: CausalContext, absent: Collection[str], now: int) -> None:
-        """Find the processes that are no longer running or `absent`, and end the older delays."""
-        membership, records = self._shared.membership, self._progress.by_name
-        previous, self._relevant = self._relevant, {}
-        for name in (*(claim.name for claim in membership.others()), *absent):
+    def on_process_stopped(self, name: str, local: CausalContext) -> None:
+        """Keep the last context of the member `name` that the `local` context covers."""
+        record = self._progress.by_name.get(name)
+        # A process without a report is skipped. Otherwise a constant stream of short-lived
+        # observers would prevent all truncation.
+        if record is not None and record.reported is not None and not record.has_disk:
+            self._stopped.setdefault(name, record.latest_report_within(local) or CausalContext())
+            # Begin the delay now, even if the log is empty.
+            self._timers.set("update", 0, self._truncate)
+
+    def update(self, absent: Collection[str], now: int, *, is_erasing: bool) -> None:
+        """Begin the delays of the members that are no longer `absent`, and end the older delays.
+
+        With `is_erasing`, only a member that was absent gets a delay. An erasure that waited after
+        every leave would never finish while workers are recycled constantly.
+        """
+        membership = self._shared.membership
+        for name in absent:
             claim = membership.last_claim(name)
             if claim is None or not has_disk(claim.extensions):
-                process = name, 0 if claim is None else claim.epoch
-                # A running process without a report is skipped. Otherwise a constant stream of
-                # short-lived observers would prevent all truncation.
-                last = previous.pop(process, CausalContext() if name in absent else None)
-                report = records[name].latest_report_within(local) if name in records else None
-                if (context := report or last) is not None:
-                    self._relevant[process] = context
-        ends_at = now + self._shared.timing.leave_timeout
-        self.recent.extend((ends_at, context) for context in previous.values())
+                self._stopped.setdefault(name, CausalContext())
+                self._were_absent.add(name)
+        for name in [*self._stopped]:
+            claim = membership.get(name)
+            # A member that has returned may leave again before its first report arrives.
+            has_returned = claim is not None and claim.state.running
+            if name in absent or (has_returned and self._progress.reported_by(name) is None):
+                continue
+            context = self._stopped.pop(name)
+            if name in self._were_absent or not is_erasing:
+                self.recent.append((now + self._shared.timing.leave_timeout, context))
+            self._were_absent.discard(name)
         while self.recent and self.recent[0][0] <= now:
             self.recent.popleft()
-            for record in records.values():
+            for record in self._progress.by_name.values():
                 record.discard_earlier_reports()
         if self.recent:
-            self._timers.set("delay", self.recent[0][0], self._on_delay_end)
+            self._timers.set("update", self.recent[0][0], self._truncate)

@@ -166,7 +166,7 @@ def _progress(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "lag reports", len(lag._reports), scale.members
     yield "members with lag samples", len(lag._samples), len(lag._announced)
     yield "lag samples", max(map(len, lag._samples.values()), default=0), MAX_LAG_SAMPLES
-    yield "diskless processes", len(replication.stability._departures._relevant), MAX_MEMBERS
+    yield "stopped diskless members", len(replication.stability._departures._stopped), MAX_MEMBERS
     yield "recent departures", len(replication.stability._departures.recent), MAX_MEMBERS
     yield "directories that may return", len(replication.stability._restarting), MAX_MEMBERS
 

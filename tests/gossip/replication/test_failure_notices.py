@@ -1,5 +1,7 @@
 """Tests that new members retain tombstones for a failed member that has no data directory."""
 
+from random import Random
+
 import pytest
 
 from coterie.gossip import Timing
@@ -8,7 +10,7 @@ from coterie.sim import Simulation
 from coterie.sim.plans.actions import configure
 
 
-def partition_with_unsent_put(timing=None):
+def partition_with_unsent_put(timing=None, value="unsent"):
     """Cut n2 off with an unreplicated put, and delete the same key at n0."""
     sim = Simulation(nodes=3, seed=5, boot=False, timing=timing)
     for node in sim.nodes:
@@ -18,7 +20,7 @@ def partition_with_unsent_put(timing=None):
     sim["n0"].map("m")["k"] = "first"
     sim.run(2.0)
     sim.partition({"n2"})
-    sim["n2"].map("m")["k"] = "unsent"
+    sim["n2"].map("m")["k"] = value
     sim.run(20.0)
     del sim["n0"].map("m")["k"]
     sim.run(2.0)
@@ -49,9 +51,11 @@ def test_delete_wins_although_members_were_replaced_during_the_partition(replace
     assert not any(map(has_tombstone, sim.nodes))
 
 
-@pytest.mark.parametrize("delay", [1.2, 2.8])
-def test_delete_wins_if_the_put_arrives_after_the_leave_of_its_writer(delay):
+@pytest.mark.parametrize(("delay", "is_erasing"), [(1.2, False), (2.8, False), (1.2, True)])
+def test_delete_wins_if_the_put_arrives_after_the_leave_of_its_writer(delay, is_erasing):
     sim = partition_with_unsent_put()
+    if is_erasing:
+        sim["n1"]._peer().stability.on_erasure(sim["n1"]._clock)
     sim.link("n0", "n1", delay=delay)
     sim.link("n2", "n1", loss=1.0)
     sim.heal()
@@ -60,6 +64,43 @@ def test_delete_wins_if_the_put_arrives_after_the_leave_of_its_writer(delay):
     assert [sim[name].map("m").get("k") for name in ("n0", "n1")] == [None] * 2
     assert not has_tombstone(sim["n0"])
     assert not has_tombstone(sim["n1"])
+
+
+def test_delete_wins_if_the_put_of_a_leaver_is_still_in_transit_after_the_delay():
+    # The context of n0 reaches n1 at once, but the incompressible put outlasts `leave_timeout`.
+    sim = partition_with_unsent_put(value=Random(0).randbytes(60_000))
+    sim.link("n0", "n1", bandwidth=10_000)
+    sim.link("n2", "n1", loss=1.0)
+    sim.heal()
+    sim["n2"].leave()
+    sim.run(40.0)
+    for name in ("n0", "n1"):
+        assert "k" not in sim[name].map("m")
+        assert not has_tombstone(sim[name])
+
+
+@pytest.mark.parametrize("seed", [1, 4])
+def test_delete_wins_if_a_writer_has_joined_and_left_since_the_last_truncation(seed):
+    sim = Simulation(nodes=3, seed=seed, boot=False)
+    for node in sim.nodes:
+        configure(sim, node.name, diskless=True, late=node.name == "n2")
+    sim.boot()
+    sim.run(5.0)
+    sim["n0"].map("m")["k"] = "first"
+    sim.run(5.0)
+    # The logs are empty, so no truncation runs while n2 is a member.
+    sim["n2"].restart()
+    sim.run(5.0)
+    sim.partition({"n2"})
+    sim["n2"].map("m")["k"] = "unsent"
+    sim.run(0.05)
+    del sim["n0"].map("m")["k"]
+    sim.run(0.6)
+    sim.link("n2", "n1", loss=1.0)
+    sim.heal()
+    sim["n2"].leave()
+    sim.run(15.0)
+    assert [sim[name].map("m").get("k") for name in ("n0", "n1")] == [None] * 2
 
 
 def test_force_leave_removes_the_notice():

@@ -54,6 +54,33 @@ async def test_erasure_is_incomplete_while_the_key_is_in_a_delta_log(monkeypatch
         assert (await cluster["n0"].erase("people", "ann@x", timeout=10)).waiting == ("n1",)
 
 
+@simulated
+async def test_erasure_does_not_wait_for_a_diskless_member_that_left_an_idle_cluster():
+    async with SimulatedCluster(3, seed=1, observers=["n2"]) as cluster:
+        await write_people(cluster)
+        await cluster.leave("n2")
+        await trio.sleep(5)
+        assert (await cluster["n0"].erase("people", "ann@x", timeout=3)).complete
+
+
+@pytest.mark.slow
+@simulated
+async def test_erasure_finishes_while_a_diskless_member_is_recycled_constantly():
+    async def recycle():
+        while True:
+            await cluster.leave("n3")
+            await cluster.restart("n3")
+            await trio.sleep(3)
+
+    async with SimulatedCluster(4, seed=1, observers=["n3"]) as cluster:
+        await write_people(cluster)
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(recycle)
+            await trio.sleep(6)
+            assert (await cluster["n0"].erase("people", "ann@x", timeout=30)).complete
+            tasks.cancel_scope.cancel()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["map", "sharded"])
 @pytest.mark.parametrize("fate", ["crashed", "left", "forced out", "replaced"])
