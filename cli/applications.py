@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from glob import glob
 
 from coterie.agent.client import AgentSilentError, AgentUnreachableError, Client
 from coterie.node.configuration.user_files import read_bytes
 from coterie.node.local_group.runtime_dirs import (
     api_sockets,
+    find_files,
     group_directories,
     is_private,
     network_namespace,
@@ -54,8 +54,7 @@ def registered_processes() -> Iterator[tuple[str, str]]:
     """
     # The name "any" is a placeholder. The directories of all applications have the same parents.
     for parent in (directory.parent for directory in group_directories("any")):
-        # `Path.glob` would raise an error if a directory is deleted during the search.
-        for slot in map(parent.joinpath, sorted(glob("*/[0-9]*", root_dir=parent))):
+        for slot in find_files(parent, "*/[0-9]*"):
             with suppress(OSError, ValueError):
                 if is_private(slot.parent):
                     address, namespace = read_bytes(slot).decode("ascii").split()

@@ -40,6 +40,7 @@ from coterie.node.errors import StartError
 from coterie.node.local_group.runtime_dirs import (
     SHARED_DIRS,
     directory_name,
+    find_files,
     group_directories,
     make_private,
     network_namespace,
@@ -111,7 +112,8 @@ def discard_abandoned_snapshot(application: str, seconds: float) -> None:
     """Delete a snapshot for which no worker has been waiting in the last `seconds`."""
     paths = paths_of(application, SNAPSHOT)
     if any(map(os.path.exists, paths)) and seconds_since_touch(paths) > seconds:
-        locks = (each.parent.glob(f"{each.name}*") for each in paths_of(application, WORKERS))
+        prefixes = paths_of(application, WORKERS)
+        locks = (find_files(each.parent, f"{each.name}*") for each in prefixes)
         if not any(map(is_locked, chain.from_iterable(locks))):
             remove(paths)
 

@@ -24,6 +24,7 @@ from coterie.cli import applications
 from coterie.cli.demo.cluster import Agent
 from coterie.cli.diagnosis import offline_checks, top
 from coterie.cli.subcommands import diagnosis
+from coterie.node.local_group import runtime_dirs
 from tests.cli.running import Output, run, run_failing, run_ok
 from tests.ports import reserve_port
 from tests.waiting import until
@@ -127,6 +128,11 @@ def test_search_for_applications_skips_a_directory_that_is_deleted_meanwhile(tmp
 
     monkeypatch.setattr(os, "scandir", delete_and_scan)
     assert [*applications.registered_processes()] == [("running", "127.0.0.1:7")]
+
+    (tmp_path / "deleted").mkdir(0o700)
+    monkeypatch.setattr(runtime_dirs, "group_directories", lambda name: [tmp_path / name])
+    assert runtime_dirs.api_sockets("deleted") == []
+    assert not (tmp_path / "deleted").exists()
 
 
 def test_offline_doctor_reports_low_disk_space(
