@@ -66,6 +66,8 @@ A15. A recycled process may keep expired data for `FREEING_SECONDS` after it is 
     longer near a fault that strikes meanwhile. It may keep expired names after any fault, and
     expired sharded entries in a large setup. A shard keeps every write for its
     `TOMBSTONE_RETENTION_NS`. At the end, all members get `MAX_FREEING_SECONDS` to free everything.
+    So do the shards of a process that survives the loss of a host without a restart, because the
+    process must first detect the failure.
 A16. An exact limiter may lose quota that members have lent to each other, and any quota if a member
     is killed, has no disk or starts from an old copy (COORD-17).
 A17. A repair moves one chunk of a shard every 2 s (SHARD-1). With chunks of a few bytes, a long

@@ -18,6 +18,7 @@ from tests.deployments.allowances import (
     COMMIT_DELAY_SECONDS,
     EXPIRY_TOLERANCE_SECONDS,
     FREEING_SECONDS,
+    MAX_FREEING_SECONDS,
     SMALL_CHUNK_REPAIR_SECONDS,
 )
 from tests.deployments.clients import Clients, Partition
@@ -465,7 +466,13 @@ class Operator:
         if any(fault.ended >= before for fault in timeline.faults[earlier_faults:]):
             return
         kinds = {"with_names": not timeline.faults, "with_shards": not self._setup.is_large}
-        if found := self._recovery.find_expired_data(before, **kinds):
+        find = partial(self._recovery.find_expired_data, before, **kinds)
+        if not self._setup.is_durable and not find(with_shards=False):
+            # No process was restarted, so the shards wait for the periodic scans (A15).
+            with trio.move_on_after(MAX_FREEING_SECONDS):
+                while find():  # noqa: ASYNC110
+                    await trio.sleep(1)
+        if found := find():
             timeline.fail(f"the members keep data that expired before {before:.3f}: {found}")
 
     async def _start_staggered(self, hosts: list[int]) -> None:
