@@ -49,10 +49,6 @@ def test_subclass_without_kind_is_not_a_new_type() -> None:
     assert Basket.from_bytes(basket.to_bytes(), "b") == basket
 
 
-def random_group(data: st.DataObject, subject: Subject) -> ReplicaGroup:
-    return ReplicaGroup(subject).run(data.draw(histories(subject)))
-
-
 def joined(start: Any, *parts: Any) -> Any:
     """Return a copy of `start` with `parts` merged into it in order."""
     result = start.fork("observer")
@@ -67,14 +63,11 @@ def assert_same(one: Any, other: Any) -> None:
     assert one.to_bytes() == other.to_bytes()
 
 
-@every_type
-@given(st.data())
-def test_merge_is_commutative_associative_and_idempotent(
-    subject: Subject, data: st.DataObject
+def merge_is_commutative_associative_and_idempotent(
+    group: ReplicaGroup, data: st.DataObject
 ) -> None:
-    group = random_group(data, subject)
     part = st.sampled_from(group.parts())
-    x = data.draw(st.sampled_from([*group.values.values(), subject.new("empty")]))
+    x = data.draw(st.sampled_from([*group.values.values(), group.subject.new("empty")]))
     p, q, r = data.draw(part), data.draw(part), data.draw(part)
     assert_same(joined(x, p, q, r), joined(x, r, q, p))
     assert_same(joined(x, p, p, q, p), joined(x, p, q))
@@ -83,18 +76,14 @@ def test_merge_is_commutative_associative_and_idempotent(
         assert_same(joined(p, x), joined(x, p))
 
 
-@pytest.mark.slow
-@every_type
-@given(st.data())
-def test_merging_a_joined_delta_equals_merging_its_operands(
-    subject: Subject, data: st.DataObject
+def merging_a_joined_delta_equals_merging_its_operands(
+    group: ReplicaGroup, data: st.DataObject
 ) -> None:
-    group = random_group(data, subject)
     if not group.deltas:
         return
     delta = st.sampled_from([delta for delta, _ in group.deltas])
     p, q, r = data.draw(delta), data.draw(delta), data.draw(delta)
-    x = data.draw(st.sampled_from([*group.values.values(), subject.new("empty")]))
+    x = data.draw(st.sampled_from([*group.values.values(), group.subject.new("empty")]))
     assert_same(joined(x, p.join(q)), joined(x, p, q))
     assert p.join(q) == q.join(p)
     assert p.join(q).to_bytes() == q.join(p).to_bytes()
@@ -103,11 +92,7 @@ def test_merging_a_joined_delta_equals_merging_its_operands(
     assert p.join(q).join(p) == p.join(q)
 
 
-@pytest.mark.slow
-@every_type
-@given(st.data())
-def test_merge_returns_whether_anything_changed(subject: Subject, data: st.DataObject) -> None:
-    group = random_group(data, subject)
+def merge_returns_whether_anything_changed(group: ReplicaGroup, data: st.DataObject) -> None:
     part = data.draw(st.sampled_from(group.parts()))
     x = data.draw(st.sampled_from(list(group.values.values()))).fork("observer")
     before = x.to_bytes()
@@ -116,15 +101,83 @@ def test_merge_returns_whether_anything_changed(subject: Subject, data: st.DataO
     assert x.merge(x) is False
 
 
-@every_type
-@given(st.data())
-def test_mutation_equals_merging_its_delta(subject: Subject, data: st.DataObject) -> None:
-    x = random_group(data, subject).values["a"]
+def mutation_equals_merging_its_delta(group: ReplicaGroup, data: st.DataObject) -> None:
+    x = group.values["a"]
     observer = x.fork("observer")
-    delta = change(x, data.draw(subject.changes))
+    delta = change(x, data.draw(group.subject.changes))
     if delta is not None:
         observer.merge(Delta.from_bytes(delta.to_bytes()))
     assert_same(observer, x)
+
+
+def deltas_alone_converge_in_any_order(group: ReplicaGroup, data: st.DataObject) -> None:
+    deltas = [delta for delta, _ in group.deltas]
+    group.converge()
+    late = group.subject.new("late")
+    for delta in data.draw(st.permutations(deltas)):
+        late.merge(delta)
+    assert_same(late, group.values["a"])
+
+
+def full_state_merge_recovers_from_lost_deltas(group: ReplicaGroup, data: st.DataObject) -> None:
+    late = group.subject.new("late")
+    if group.deltas:
+        some = st.lists(st.sampled_from([delta for delta, _ in group.deltas]), max_size=20)
+        for delta in data.draw(some):
+            late.merge(delta)
+    group.converge()
+    late.merge(group.values["b"])
+    assert_same(late, group.values["a"])
+
+
+def deserialized_copy_is_equal_and_can_be_updated(group: ReplicaGroup, data: st.DataObject) -> None:
+    x = group.values["a"]
+    clock = HybridClock(lambda: 1000)
+    copy = group.subject.type.from_bytes(x.to_bytes(), "copy", clock=clock)
+    assert_same(copy, x)
+    assert copy.replica == "copy"
+    assert copy.clock is clock
+    delta = change(copy, data.draw(group.subject.changes))
+    if delta is not None:
+        assert Delta.from_bytes(delta.to_bytes()) == delta
+        assert Delta.from_bytes(delta.to_bytes()).to_bytes() == delta.to_bytes()
+        x.merge(delta)
+    assert_same(copy, x)
+
+
+def fork_is_independent(group: ReplicaGroup, data: st.DataObject) -> None:
+    x = group.values["a"]
+    before = x.to_bytes()
+    fork = x.fork("fork")
+    assert fork.clock is x.clock
+    assert fork == x
+    change(fork, data.draw(group.subject.changes))
+    assert x.to_bytes() == before
+    other = data.draw(group.subject.changes)
+    change(x, other)
+    mine, theirs = joined(x, fork), joined(fork, x)
+    assert_same(mine, theirs)
+
+
+LAWS = (
+    merge_is_commutative_associative_and_idempotent,
+    merging_a_joined_delta_equals_merging_its_operands,
+    merge_returns_whether_anything_changed,
+    mutation_equals_merging_its_delta,
+    deltas_alone_converge_in_any_order,
+    full_state_merge_recovers_from_lost_deltas,
+    deserialized_copy_is_equal_and_can_be_updated,
+    fork_is_independent,
+)
+
+
+@every_type
+@given(st.data())
+def test_laws_hold_after_any_history(subject: Subject, data: st.DataObject) -> None:
+    # Drawing a history takes longer than checking a law, so the laws share the history.
+    history = data.draw(histories(subject))
+    for law in LAWS:
+        law(ReplicaGroup(subject).run(history), data)
 
 
 @pytest.mark.parametrize(
@@ -143,70 +196,6 @@ def test_random_histories_match_the_reference(subject: Subject, data: st.DataObj
     for name in REPLICAS:
         group.check(name)
         assert_same(group.values[name], group.values["a"])
-
-
-@every_type
-@given(st.data())
-def test_deltas_alone_converge_in_any_order(subject: Subject, data: st.DataObject) -> None:
-    group = random_group(data, subject)
-    deltas = [delta for delta, _ in group.deltas]
-    group.converge()
-    late = subject.new("late")
-    for delta in data.draw(st.permutations(deltas)):
-        late.merge(delta)
-    assert_same(late, group.values["a"])
-
-
-@pytest.mark.slow
-@every_type
-@given(st.data())
-def test_full_state_merge_recovers_from_lost_deltas(subject: Subject, data: st.DataObject) -> None:
-    group = random_group(data, subject)
-    late = subject.new("late")
-    if group.deltas:
-        some = st.lists(st.sampled_from([delta for delta, _ in group.deltas]), max_size=20)
-        for delta in data.draw(some):
-            late.merge(delta)
-    group.converge()
-    late.merge(group.values["b"])
-    assert_same(late, group.values["a"])
-
-
-@pytest.mark.slow
-@every_type
-@given(st.data())
-def test_deserialized_copy_is_equal_and_can_be_updated(
-    subject: Subject, data: st.DataObject
-) -> None:
-    x = random_group(data, subject).values["a"]
-    clock = HybridClock(lambda: 1000)
-    copy = subject.type.from_bytes(x.to_bytes(), "copy", clock=clock)
-    assert_same(copy, x)
-    assert copy.replica == "copy"
-    assert copy.clock is clock
-    delta = change(copy, data.draw(subject.changes))
-    if delta is not None:
-        assert Delta.from_bytes(delta.to_bytes()) == delta
-        assert Delta.from_bytes(delta.to_bytes()).to_bytes() == delta.to_bytes()
-        x.merge(delta)
-    assert_same(copy, x)
-
-
-@pytest.mark.slow
-@every_type
-@given(st.data())
-def test_fork_is_independent(subject: Subject, data: st.DataObject) -> None:
-    x = random_group(data, subject).values["a"]
-    before = x.to_bytes()
-    fork = x.fork("fork")
-    assert fork.clock is x.clock
-    assert fork == x
-    change(fork, data.draw(subject.changes))
-    assert x.to_bytes() == before
-    other = data.draw(subject.changes)
-    change(x, other)
-    mine, theirs = joined(x, fork), joined(fork, x)
-    assert_same(mine, theirs)
 
 
 def sample_delta(subject: Subject, value: Any) -> Delta:
