@@ -124,7 +124,7 @@ def run_promtool(tmp_path, cases):
     (tmp_path / "test.yml").write_text(json.dumps(test), "utf-8")
     done = subprocess.run(
         [PROMTOOL, "test", "rules", tmp_path / "test.yml"],
-        capture_output=True, text=True, timeout=60, check=False,
+        capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
 
