@@ -75,6 +75,7 @@ def test_programs_pass_mypy(project):
     run_checker(project, "mypy", *options, "--cache-dir", ROOT / ".mypy_cache" / "programs", ".")
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_programs_pass_pyright(project):
     run_checker(project, "pyright", "--pythonpath", sys.executable)

@@ -8,7 +8,7 @@ from tests.crdt.mutants import CONVERGES, MUTANTS, Mutant
 
 # The convergence test may have to search hundreds of histories before it finds a defect.
 CASES = [
-    pytest.param(mutant, marks=pytest.mark.slow) if mutant.caught_by is CONVERGES else mutant
+    pytest.param(mutant, marks=pytest.mark.long) if mutant.caught_by is CONVERGES else mutant
     for mutant in MUTANTS
 ]
 

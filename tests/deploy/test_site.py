@@ -51,6 +51,7 @@ def check_redirects(site):
             assert f"/docs/{page}/" in (site / "docs" / former / "index.html").read_text("utf-8")
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_site_shows_every_supported_member_and_redirects_former_pages(tmp_path):
     config = load_config(str(ROOT / "mkdocs.yml"), site_dir=str(tmp_path), strict=False)

@@ -339,7 +339,7 @@ def test_mutated_request_is_either_handled_or_counted_without_effect(case):
     check()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("case", RESPONSES)
 @seed(1)
 @settings(EXAMPLES, max_examples=40)

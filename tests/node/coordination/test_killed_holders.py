@@ -37,9 +37,9 @@ def leave(node):
     node.leave()
 
 
-@pytest.mark.parametrize(
-    "kills", [1, pytest.param(60, marks=[pytest.mark.long, pytest.mark.timeout(1500)])]
-)
+@pytest.mark.long
+@pytest.mark.timeout(1500)
+@pytest.mark.parametrize("kills", [1, 60])
 def test_acknowledged_writes_survive_kills_and_replacement(kills):
     with ExitStack() as stack:
 

@@ -163,6 +163,7 @@ def test_flaky(simulated_cluster):
     assert "assert 1 > 1" in output or "1 calls" in output
 
 
+@pytest.mark.long
 def test_unittest_case_with_two_runs_is_shrunk(tmp_path):
     text = """
 import pytest, trio, unittest

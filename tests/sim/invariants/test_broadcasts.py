@@ -113,6 +113,7 @@ def test_large_events_survive_an_unreliable_network_and_restarts() -> None:
         assert len([payload for origin, payload in sim[name].heard() if origin == "n0"]) == 20
 
 
+@pytest.mark.long
 def test_event_from_crashing_origin_is_delivered_fully_or_reported_lost() -> None:
     complete = lost = 0
     for seed in range(8):
