@@ -301,7 +301,10 @@ def test_remote_operator_needs_token_and_trusted_ca(issuer, tmp_path):
 
 
 @linux_only
-def test_client_reads_its_certificates_from_pipes(issuer, tmp_path):
+@pytest.mark.parametrize("has_memfd", [True, False])
+def test_client_reads_its_certificates_from_pipes(issuer, tmp_path, monkeypatch, has_memfd):
+    if not has_memfd:
+        monkeypatch.delattr(os, "memfd_create", raising=False)
     client = make_cert(issuer, "client", host="DNS:client")
     files = {"ca": issuer.cert, "cert": client.cert, "key": client.key}
     pipes = {name: tmp_path / f"{name}.pipe" for name in files}

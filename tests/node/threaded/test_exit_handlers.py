@@ -1,5 +1,6 @@
 """Exit handlers can use a node, whenever they were registered."""
 
+import os
 import signal
 import subprocess
 import sys
@@ -7,6 +8,7 @@ import sys
 import pytest
 
 from coterie import BlockingNode, Config
+from tests.marks import linux_only
 
 PROGRAM = """
 import atexit, functools, sys, threading
@@ -34,26 +36,36 @@ def test_write_of_an_exit_handler_is_delivered(application, body):
 
 
 CELERY_EXIT = """
-import os, signal, sys, threading, time
+import os, resource, signal, sys, threading, time
+from billiard.common import TERM_SIGNAL
 from celery.signals import worker_process_shutdown
 from coterie import BlockingNode, Config
 
+# A shell makes its background jobs ignore SIGQUIT.
+signal.signal(TERM_SIGNAL, signal.SIG_DFL)
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 BlockingNode(Config.local(sys.argv[1])).start()
 threading.Thread(target=time.sleep, args=[60], daemon=True).start()
 worker_process_shutdown.send(None)
-signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-os.kill(os.getpid(), signal.SIGTERM)
-while not signal.sigpending():
+signal.pthread_sigmask(signal.SIG_BLOCK, {TERM_SIGNAL})
+os.kill(os.getpid(), TERM_SIGNAL)
+# `sigpending` would also list a signal that another thread is about to receive.
+while f"SigPnd:\\t{0:016}" in open("/proc/thread-self/status").read():
     pass
 print("released the lock", flush=True)
-signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
+signal.pthread_sigmask(signal.SIG_UNBLOCK, {TERM_SIGNAL})
 while True:
     pass
 """
 
 
+@linux_only
 @pytest.mark.slow
-def test_exiting_celery_child_is_not_terminated_while_it_blocks_the_signal(application):
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGQUIT"])
+def test_exiting_celery_child_is_not_terminated_while_it_blocks_the_signal(application, name):
     command = [sys.executable, "-c", CELERY_EXIT, application]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert (result.stdout, result.returncode) == ("released the lock\n", -signal.SIGTERM)
+    env = os.environ | {"REMAP_SIGTERM": name}
+    result = subprocess.run(
+        command, env=env, capture_output=True, text=True, timeout=60, check=False
+    )
+    assert (result.stdout, result.returncode) == ("released the lock\n", -signal.Signals[name])
