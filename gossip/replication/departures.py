@@ -53,13 +53,14 @@ class Departures:
             # Begin the delay now, even if the log is empty.
             self._timers.set("update", 0, self._truncate)
 
-    def update(self, absent: Collection[str], now: int, *, is_erasing: bool) -> None:
+    def update(self, absent: Collection[str], removals: CausalContext | None, now: int) -> None:
         """Begin the delays of the members that are no longer `absent`, and end the older delays.
 
-        With `is_erasing`, only a member that was absent gets a delay. An erasure that waited after
-        every leave would never finish while workers are recycled constantly.
+        During an erasure, a member that has seen the erasure's `removals` gets a delay only if the
+        member was absent. An erasure that waited after every leave would never finish while workers
+        are recycled constantly.
         """
-        membership = self._shared.membership
+        membership, ends_at = self._shared.membership, now + self._shared.timing.leave_timeout
         for name in absent:
             claim = membership.last_claim(name)
             if claim is None or not has_disk(claim.extensions):
@@ -68,16 +69,18 @@ class Departures:
         for name in [*self._stopped]:
             claim = membership.get(name)
             # A member that has returned may leave again before its first report arrives.
-            has_returned = claim is not None and claim.state.running
+            has_returned = claim is not None and claim is not membership.me and claim.state.running
             if name in absent or (has_returned and self._progress.reported_by(name) is None):
                 continue
             context = self._stopped.pop(name)
-            if name in self._were_absent or not is_erasing:
-                self.recent.append((now + self._shared.timing.leave_timeout, context))
+            if name in self._were_absent or removals is None or not context.covers(removals):
+                self.recent.append((ends_at, context))
             self._were_absent.discard(name)
         while self.recent and self.recent[0][0] <= now:
             self.recent.popleft()
             for record in self._progress.by_name.values():
                 record.discard_earlier_reports()
-        if self.recent:
-            self._timers.set("update", self.recent[0][0], self._truncate)
+        # Nothing else calls this method while the log is empty.
+        if self.recent or self._stopped:
+            due = self.recent[0][0] if self.recent else ends_at
+            self._timers.set("update", due, self._truncate)

@@ -90,7 +90,7 @@ class LocalErasure:
         wiped.
         """
         # Stop waiting for failed observers, which would keep the erased keys in the update log.
-        self._apply(self._peer.stability.on_erasure, clock())
+        self._apply(self._peer.stability.on_erasure, removed, clock())
         await self._receive_removals(requester, removed)
         has_tombstones = not await self._collect_tombstones(removed)
         self._wipe_memory(has_tombstones=has_tombstones)

@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 
+from coterie.crdt import CausalContext
 from coterie.gossip import Timing
 from coterie.gossip.timing import SECOND
 from coterie.sim import Simulation
@@ -55,7 +56,7 @@ def test_delete_wins_although_members_were_replaced_during_the_partition(replace
 def test_delete_wins_if_the_put_arrives_after_the_leave_of_its_writer(delay, is_erasing):
     sim = partition_with_unsent_put()
     if is_erasing:
-        sim["n1"]._peer().stability.on_erasure(sim["n1"]._clock)
+        sim["n1"]._peer().stability.on_erasure(CausalContext(), sim["n1"]._clock)
     sim.link("n0", "n1", delay=delay)
     sim.link("n2", "n1", loss=1.0)
     sim.heal()

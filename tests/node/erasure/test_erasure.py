@@ -54,13 +54,37 @@ async def test_erasure_is_incomplete_while_the_key_is_in_a_delta_log(monkeypatch
         assert (await cluster["n0"].erase("people", "ann@x", timeout=10)).waiting == ("n1",)
 
 
+@pytest.mark.parametrize("fate", ["left", "crashed"])
 @simulated
-async def test_erasure_does_not_wait_for_a_diskless_member_that_left_an_idle_cluster():
-    async with SimulatedCluster(3, seed=1, observers=["n2"]) as cluster:
+async def test_erasure_does_not_wait_for_an_observer_that_has_gone_from_an_idle_cluster(fate):
+    async with SimulatedCluster(4, seed=1, observers=["n3"]) as cluster:
         await write_people(cluster)
-        await cluster.leave("n2")
-        await trio.sleep(5)
+        if fate == "left":
+            await cluster.leave("n3")
+        else:
+            cluster.crash("n3")
+        await trio.sleep(60)
         assert (await cluster["n0"].erase("people", "ann@x", timeout=3)).complete
+
+
+@simulated
+async def test_erased_key_stays_gone_if_its_writer_hands_off_a_put_during_the_erasure():
+    async with SimulatedCluster(3, seed=3, observers=["n2"]) as cluster:
+        await cluster.converged(timeout=30)
+        cluster["n0"].map("m")["k"] = "first"
+        await trio.sleep(5)
+        cluster.link("n0", "n1", delay=0.05)
+        cluster.partition({"n2"})
+        cluster["n2"].map("m")["k"] = "unsent"
+        await trio.sleep(0.05)
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(partial(cluster["n0"].erase, "m", "k", timeout=5))
+            await trio.sleep(2.8)
+            cluster.link("n2", "n1", loss=1.0)
+            cluster.heal()
+            await cluster.leave("n2")
+        await trio.sleep(20)
+        assert [cluster[name].map("m").get("k") for name in ("n0", "n1")] == [None, None]
 
 
 @pytest.mark.slow
