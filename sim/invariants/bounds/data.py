@@ -166,8 +166,10 @@ def _progress(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "lag reports", len(lag._reports), scale.members
     yield "members with lag samples", len(lag._samples), len(lag._announced)
     yield "lag samples", max(map(len, lag._samples.values()), default=0), MAX_LAG_SAMPLES
-    yield "stopped diskless members", len(replication.stability._departures._stopped), MAX_MEMBERS
-    yield "recent departures", len(replication.stability._departures.recent), MAX_MEMBERS
+    departures = replication.stability._departures
+    yield "stopped diskless members", len(departures._stopped), MAX_MEMBERS
+    yield "absent diskless members", len(departures._were_absent), len(departures._stopped)
+    yield "recent departures", len(departures.recent), MAX_MEMBERS
     yield "directories that may return", len(replication.stability._restarting), MAX_MEMBERS
 
 
