@@ -212,7 +212,9 @@ class Replication:
         context = self._store.context
         if not context:
             return True
-        is_complete = len(self.held_by(context)) == len(self._membership.full_others())
+        # Observers count too, because each of them collects its own tombstones.
+        others = self._membership.others()
+        is_complete = all(self.progress.has(each.name, context, Durability.SEEN) for each in others)
         return is_complete and not self.stability.is_waiting(now)
 
     def request_contexts(self, now: int, names: Collection[str] | None = None) -> None:

@@ -1,6 +1,7 @@
 """Observers take no work, and no full member depends on them. The clusters are simulated."""
 
 from functools import wraps
+from random import Random
 
 import pytest
 import trio
@@ -264,3 +265,23 @@ async def test_acknowledged_write_of_an_observer_survives_a_crash_of_all_members
             await cluster.restart(name)
         await cluster.converged(120)
         assert cluster["n0"].map("flags")["signups"] == "closed"
+
+
+@simulated
+async def test_observer_keeps_a_tombstone_until_it_has_the_writes_of_a_leaver():
+    async with SimulatedCluster(3, observers=["n2"]) as cluster:
+        await settle(cluster)
+        cluster["n0"].map("m")["k"] = "first"
+        await trio.sleep(5)
+        cluster.partition({"n0"})
+        cluster["n0"].map("m")["k"] = Random(0).randbytes(60_000)
+        await trio.sleep(1)
+        del cluster["n1"].map("m")["k"]
+        await trio.sleep(20)
+        # The put reaches n1 at once, but the observer only long after the leave.
+        cluster.link("n0", "n2", loss=1.0)
+        cluster.link("n1", "n2", bandwidth=10_000)
+        cluster.heal()
+        await cluster.leave("n0")
+        await trio.sleep(60)
+        assert [name for name in ("n1", "n2") if "k" in cluster[name].map("m")] == []
