@@ -224,7 +224,7 @@ class ClockVotes:
         host, peer = process.host, process.peer
         if 2 * len(self.wrong_at) >= len(self._hosts) and self._sees_half_wrong(host, peer):
             self.half_wrong_until = now
-        if now <= self.majority_wrong_until or not peer.readiness.ready:
+        if now <= self.majority_wrong_until or not peer.has_caught_up:
             return
         voters = _voters(peer)
         since = max(process.started_at, now - TRUSTED_AFTER_NS)
