@@ -455,10 +455,13 @@ class ClusterClock:
             return None
         return self._request()
 
-    def verify(self, names: Iterable[str]) -> Reading:
-        """Return a request for the members `names`, whose responses decide `verified_time`."""
+    def verify(self, names: Iterable[str]) -> None:
+        """Let the next responses of the members `names` decide `verified_time`."""
         self._unverified, self._verified_offset = {*names}, MAX_TIMESTAMP
-        return self._request()
+
+    def verification_request(self, name: str) -> Reading | None:
+        """Return a request for the member `name`, or None if `verify` needs no response from it."""
+        return self._request() if name in (self._unverified or ()) else None
 
     @property
     def is_verified(self) -> bool:

@@ -25,6 +25,9 @@ FIRST_POLL_DELAY_NS = 30 * MILLISECOND
 MAX_POLL_DELAY_NS = 3 * SECOND
 """The polls end once their growing delay reaches this value, after about ten seconds."""
 
+FIRST_RETRY_DELAY_NS = 500 * MILLISECOND
+"""How long a member has to report its clock. The delay doubles up to `MAX_POLL_DELAY_NS`."""
+
 MAX_SLICES_AT_LEAVE = 50
 """The number of slices that each job may run at the leave. They free about 10,000 keys."""
 
@@ -79,10 +82,19 @@ class EarlyExpiry:
             or self.rebalancer.placement.is_used
         ):
             self.entry_expiry.on_verifying()
-            others = membership.others()
-            request = self.clock.verify(member.name for member in others)
-            for member in others:
+            self.clock.verify(member.name for member in membership.others())
+            self._schedule_requests(FIRST_RETRY_DELAY_NS, at=0)
+
+    def _schedule_requests(self, delay: int, *, at: int) -> None:
+        self.shared.timers.scope(EarlyExpiry).set("clocks", at, partial(self._request, delay))
+
+    def _request(self, delay: int, now: int) -> None:
+        """Ask the members that have not responded for their clocks, and retry after `delay`."""
+        for member in self.shared.membership.others():
+            if (request := self.clock.verification_request(member.name)) is not None:
                 self.prober.probe(member, self.coordinates.with_clock(request))
+        if not self.clock.is_verified and delay < MAX_POLL_DELAY_NS:
+            self._schedule_requests(2 * delay, at=now + delay)
 
     def before_leave(self, now: int) -> None:
         """Free what can be freed without waiting. Names and shards need the other members."""

@@ -88,6 +88,19 @@ def test_survivors_of_a_lost_host_free_entries_after_restarting_together(survivo
     assert stored(net, "entry") == 0
 
 
+def test_new_process_asks_again_if_the_clock_readings_are_lost(monkeypatch):
+    net, _ = cluster(8)
+    write(net, "n1", 60)
+    stop(net, "n0")
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster_clock.ClusterClock, "on_reading", lambda *_, **__: None)
+        start(net, "n0")
+        net.until(lambda: net.peers["n0"].readiness.ready, 10)
+        net.run(0.2)
+    net.run(0.5)
+    assert net.peers["n0"].components.clock.is_verified
+
+
 def test_survivor_that_never_becomes_ready_frees_entries():
     net, _ = cluster(2)
     stop(net, "n1", kill=True)
