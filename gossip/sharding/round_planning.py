@@ -86,7 +86,7 @@ class RoundPlanner:
         """Return the members to query by shard. `garbage` has the entries that await purging."""
         replicas = self._replicas
         asked = self._plan_held_shards(garbage, is_leaving, now)
-        asked |= self._plan_handoffs(is_leaving, now)
+        asked |= self._plan_handoffs(garbage, is_leaving, now)
         if others := self._other_participants():
             # These replicas became complete while this member was alone.
             asked |= dict.fromkeys(bit_positions(replicas.unverified), others)
@@ -141,7 +141,9 @@ class RoundPlanner:
                 self._schedule_repair(shard_id, now)
         return asked
 
-    def _plan_handoffs(self, is_leaving: bool, now: int) -> dict[int, list[str]]:
+    def _plan_handoffs(
+        self, garbage: dict[int, Garbage], is_leaving: bool, now: int
+    ) -> dict[int, list[str]]:
         placement, replicas, progress = self._placement, self._replicas, self._leave_progress
         held = placement.assigned_shards(self._membership.me.name)
         endangered = {*progress.endangered_shards()} if is_leaving else ()
@@ -155,9 +157,11 @@ class RoundPlanner:
                 replicas.by_shard[shard_id].mark_handing_off()
                 if has_shard(kept, shard_id) and progress.is_on_all_holders(shard_id):
                     continue
-                if names := self._handoff_partners(
-                    shard_id, shard_id in endangered, is_leaving, now
-                ):
+                names = self._handoff_partners(shard_id, shard_id in endangered, is_leaving, now)
+                if not is_leaving and shard_id in garbage and garbage[shard_id].expired:
+                    # The handoff may last long, and a purge needs the reports of all holders.
+                    names = sorted({*names, *placement.holders(shard_id)})
+                if names:
                     asked[shard_id] = names
         return asked
 
