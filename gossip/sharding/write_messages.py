@@ -127,6 +127,17 @@ def parse_write_id(arguments: Sequence[Any]) -> str:
     return parse_as(str, write_id)
 
 
-def parse_confirmation(response: Sequence[Any]) -> int:
-    """Parse the response to `RequestType.REPLICATE`: the key's latest timestamp, or 0 if no key."""
-    return parse_int(response[0]) if response else 0
+class Confirmation(NamedTuple):
+    """The response to `RequestType.REPLICATE`."""
+
+    latest: int
+    """The key's latest timestamp, or 0 if the request had no key."""
+    targets: list[str]
+    """The members that need the write, as far as the responder knows. Empty unless the shard is
+    moving.
+    """
+
+
+def parse_confirmation(response: Sequence[Any]) -> Confirmation:
+    latest, *targets = response or [0]
+    return Confirmation(parse_int(latest), [parse_as(str, name) for name in targets])

@@ -11,6 +11,10 @@ acknowledgment therefore says whether any replicas are lagging behind, and the o
 for them with a second request. It already knows that the write has succeeded, so that wait can
 neither make the call fail nor send the write to a second executor.
 
+This member may not know all of those replicas. Suppose that C has just copied the shard from B, and
+that C's announcement is still on a slow link. C would serve the replaced value. While a shard is
+moving, each confirmation therefore names the replicas that its sender knows.
+
 An incomplete replica may lack an entry with a later timestamp, which would win against the write.
 Every confirmation therefore reports the key's latest timestamp, and the write briefly waits for a
 complete replica.
@@ -32,7 +36,7 @@ from .operations import Operation
 from .placement import Placement
 from .replicas import ShardReplicas
 from .requests import MIN_HEDGE_DELAY_NS, Attempt, RequestType, Respond, ShardRequests
-from .write_messages import STORED, WriteRequest, parse_confirmation, parse_write_id
+from .write_messages import STORED, Confirmation, WriteRequest, parse_confirmation, parse_write_id
 
 COMPLETE_REPLICA_HEDGES = 8
 """For how many hedge delays an otherwise confirmed write waits for a complete replica."""
@@ -74,7 +78,7 @@ class ReplicationJob:
     """For an atomic operation, such as an increment, the record that makes a retry harmless."""
     origin: Originator
     targets: list[str]
-    """The other complete replicas, and the other holders, which can become complete at any time."""
+    """The other members in `Placement.write_targets`, here or at a member that has confirmed."""
     has_responded: bool = False
     """Whether the originator was sent an acknowledgment, or was asked to retry with a later
     timestamp. Requests in flight continue regardless.
@@ -129,8 +133,7 @@ class WriteReplicator:
         """Send `leaf`, the encoded entry that `request` has written, to the other replicas."""
         placement, shard, me = self._placement, request.shard, self._membership.me.name
         dot = self._replicas.by_shard[shard].shard.last_dot(request.key)
-        targets = (*placement.complete_replica_members(shard), *placement.holders(shard))
-        names = [name for name in dict.fromkeys(targets) if name != me]
+        names = [name for name in placement.write_targets(shard) if name != me]
         job = ReplicationJob(request, dot, leaf, applied, origin, names)
         shortfall = request.required_acks - len([me, *filter(placement.is_alive, names)])
         self._replicate(job, names + self._fallbacks(job, shortfall, {*names}), now)
@@ -155,9 +158,12 @@ class WriteReplicator:
     def _replicate(self, job: ReplicationJob, names: list[str], now: int) -> None:
         """Send the write to the members `names`, and schedule the next hedge."""
         delay = max(map(self._requests.hedge_delay, names), default=MIN_HEDGE_DELAY_NS)
-        deadline = job.origin.deadline
-        if now + delay < deadline:
+        if now + delay < job.origin.deadline:
             self._timers.set(job, now + delay, partial(self._hedge, job))
+        self._send(job, names, now)
+
+    def _send(self, job: ReplicationJob, names: list[str], now: int) -> None:
+        deadline = job.origin.deadline
         request = [RequestType.REPLICATE, job.request.shard, job.leaf]
         if job.applied is not None:
             request += [job.applied, deadline - now]
@@ -180,16 +186,27 @@ class WriteReplicator:
             self._replicate(job, names, now)
 
     def _on_confirmation(
-        self, job: ReplicationJob, name: str, latest: int | None, now: int
+        self, job: ReplicationJob, name: str, confirmation: Confirmation | None, now: int
     ) -> None:
-        """Handle a response of `name`. `latest` is its timestamp of the key, or None on timeout."""
-        if latest is None:
+        """Handle the `confirmation` of the member `name`, which is None after a timeout."""
+        if confirmation is None:
             return
+        latest, targets = confirmation
+        if targets:
+            self._add_targets(job, targets, now)
         if not job.has_responded and latest > job.request.stamp and self._needs_later_stamp(job):
             job.has_responded = True
             self._timers.stop(job)
             self._supersede(job.request, latest, job.origin, now)
         self._count_confirmation(job, name, now)
+
+    def _add_targets(self, job: ReplicationJob, names: list[str], now: int) -> None:
+        """Also wait for those of the members `names` that this member knows to be running."""
+        self._placement.refresh()
+        known = {self._membership.me.name, *job.targets}
+        added = [name for name in self._placement.running if name in names and name not in known]
+        job.targets += added
+        self._send(job, [name for name in added if name not in job.attempts], now)
 
     def _needs_later_stamp(self, job: ReplicationJob) -> bool:
         """Return whether a later timestamp on another replica requires a retry of the write.

@@ -200,7 +200,7 @@ RESPONSES = {
     "superseded without a flag": (write, RequestType.PUT, [2, STAMP]),
     "store full": (write, RequestType.PUT, [3, "reason"]),
     "uncertain": (increment, RequestType.PUT, [4, STAMP]),
-    "confirmation": (write, RequestType.REPLICATE, [STAMP]),
+    "confirmation": (write, RequestType.REPLICATE, [STAMP, "name"]),
     "read-before-write": (increment, RequestType.READ, RESULTS),
     "read": (read, RequestType.READ, RESULTS),
     "list": (list_entries, RequestType.LIST, [[ENTRIES, False]]),
