@@ -60,7 +60,8 @@ A12. Near a fault, a node may start without the data after `SEED_WAIT_SECONDS`, 
     new member may then fail until the transfer ends.
 A13. If a deadline is set and passes during a split, or passes before a member is ready, that member
     may still read its own earlier writes to the name (DATA-50). This lasts for `AFTERMATH_SECONDS`
-    longer, and the member does not change that lease meanwhile.
+    longer, and the member does not change that lease meanwhile. For as long, a member may read the
+    increments that other members have made to an expired quota during the split.
 A14. Of overlapping sharded increments, some may be lost near a start, a stop or a fault (SHARD-2).
 A15. A recycled process may keep expired data for `FREEING_SECONDS` after it is ready, and for
     longer near a fault that strikes meanwhile. It may keep expired names after any fault, and

@@ -222,7 +222,11 @@ class Quotas(Workload):
             if not all(is_known(hit.write) for hit in hits):
                 continue
             found, deadlines = process.call(_read, quota), [w for w, _ in hits if w.ttl]
-            if found != EMPTY and all(each.latest_expiry < began for each in deadlines):
+            # The hits that a split has delayed count until their expiry is reported (A13).
+            split = self._timeline.start_of_split(began)
+            late = {i for i, (w, _) in enumerate(hits) if w.ended >= split and w.writer != process}
+            is_gone = found == EMPTY or set() < found.items <= late
+            if not is_gone and all(each.latest_expiry < began for each in deadlines):
                 self._fail(f"{quota} is {found} at {process}, after the expiry of {deadlines[-3:]}")
             passed = {each for each in deadlines if each.earliest_expiry <= current_time()}
             for item, (write, outlives) in enumerate(hits):
