@@ -173,6 +173,8 @@ def restore(node: Handle, chunks: list[bytes]) -> bool:
         for key in (*saved_keys, *peer.store.entries):
             if not restoration.is_selected(key):
                 checkers.data.damaged_keys[key] = Exemption.FOREIGN_CLUSTER_STATE
+        if not restoration.provenance.is_own:
+            checkers.exemptions.on_foreign_restore(node._host)
     node._record_action("restores a backup")
     checkers.exemptions.on_copy_restored(restoration.saved_context, None, node._driver.queue.now)
     while merge.merge_next_range(merged_ranges):
