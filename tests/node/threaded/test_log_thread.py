@@ -1,6 +1,7 @@
 """A failing log handler loses the current record, and affects nothing else."""
 
 import logging
+import threading
 
 import pytest
 
@@ -32,8 +33,15 @@ def handlers():
     """Install two handlers, of which the first fails."""
     # The nodes of earlier tests may have left records in the queue.
     log_thread.flush(20)
+    earlier = {*threading.enumerate()} - {threading.current_thread()}
+
+    def is_from_this_test(record):
+        # A node that an earlier test has left running may log at any time.
+        return not any(each.ident == record.thread and each.is_alive() for each in earlier)
+
     both = RemoteHandler(ConnectionError("the log server is away")), RemoteHandler()
     for handler in both:
+        handler.addFilter(is_from_this_test)
         log.addHandler(handler)
     log.setLevel(logging.INFO)
     yield both
