@@ -26,7 +26,9 @@ MAX_POLL_DELAY_NS = 3 * SECOND
 """The polls end once their growing delay reaches this value, after about ten seconds."""
 
 FIRST_RETRY_DELAY_NS = 500 * MILLISECOND
-"""How long a member has to report its clock. The delay doubles up to `MAX_POLL_DELAY_NS`."""
+"""The delay before a clock request is repeated. The delay doubles with each retry, and the retries
+end once it reaches `MAX_POLL_DELAY_NS`.
+"""
 
 MAX_SLICES_AT_LEAVE = 50
 """The number of slices that each job may run at the leave. They free about 10,000 keys."""

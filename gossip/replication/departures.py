@@ -57,7 +57,7 @@ class Departures:
         """Begin the delays of the members that are no longer `absent`, and end the older delays.
 
         During an erasure, a member that has seen the erasure's `removals` gets a delay only if the
-        member was absent. An erasure that waited after every leave would never finish while workers
+        member was absent. An erasure that waited after every leave could time out while workers
         are recycled constantly.
         """
         membership, ends_at = self._shared.membership, now + self._shared.timing.leave_timeout
