@@ -9,6 +9,10 @@ that the cluster was found. The wait ends in one of two ways:
 A seed that rejects this member is not silent, and each rejection restarts the timeout. A rollout
 with a wrong secret thus stops at its first member, instead of forming a second cluster.
 
+A member that fails before it has announced its data counts as a silent seed. Suppose that B's only
+seed A responds to the join request, and that a brief outage begins before A admits B. If B stopped
+waiting when it declares A failed, a rollout would stop A, which has the only copy of the data.
+
 A member with a fixed port and no stored state may itself be a restarted seed, which knows no
 address of its cluster. It waits for at least `SEED_WAIT_NS`, so that the cluster can contact it.
 
@@ -17,6 +21,7 @@ address of its cluster. It waits for at least `SEED_WAIT_NS`, so that the cluste
     STARTING       The timer fires               JOINING
     POSSIBLE_SEED  The timer fires               JOINING
     Any state      `finish`                      FINISHED
+    FINISHED       `on_member_failed`            JOINING
 """
 
 from __future__ import annotations
@@ -39,7 +44,7 @@ The sender will soon suspect that process, and then send a join request.
 
 
 class WaitState(Enum):
-    """The progress of the wait. The state only moves down the list."""
+    """The progress of the wait."""
 
     STARTING = auto()
     """Less than `SEED_WAIT_NS` has passed, so silence means nothing yet."""
@@ -71,6 +76,8 @@ class SeedWait:
         """Until this time, the seed that sent `_rejection` counts as running."""
         self._rejection = ""
         """Why a seed last rejected this member, or "" if none has."""
+        self._failed_member = ""
+        """The latest member that failed before it announced its data, or "" if none has."""
 
     @property
     def is_waiting(self) -> bool:
@@ -80,6 +87,10 @@ class SeedWait:
     def expects_contact(self) -> bool:
         """Whether it is too early to conclude from silence that this member is alone."""
         return self.state in (WaitState.STARTING, WaitState.POSSIBLE_SEED)
+
+    def awaits_failed_member(self, now: int) -> bool:
+        """Return whether a member that has failed without announcing its data is still awaited."""
+        return bool(self._failed_member) and now < self.started_at + JOIN_TIMEOUT_NS
 
     def reason(
         self,
@@ -104,6 +115,8 @@ class SeedWait:
             if silent_seeds:
                 return f"{silent_seeds[0]} has not answered yet"
             return "the join addresses are still being resolved"
+        if self.awaits_failed_member(now):
+            return f"{self._failed_member} has not answered yet"
         # Only an admission shows whether its sender is a possible seed.
         may_have_joined_possible_seed = self.expects_contact and awaits_first_admission
         if now < self._contact_deadline or may_have_joined_possible_seed:
@@ -128,6 +141,12 @@ class SeedWait:
 
     def finish(self) -> None:
         self.state = WaitState.FINISHED
+
+    def on_member_failed(self, name: str) -> None:
+        """Resume the wait, because the member `name` has failed without announcing its data."""
+        self._failed_member = name
+        if not self.is_waiting:
+            self.state = WaitState.JOINING
 
     def stop_timer(self) -> None:
         self._timers.stop("contact")
