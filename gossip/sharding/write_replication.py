@@ -204,7 +204,7 @@ class WriteReplicator:
         """Also wait for those of the members `names` that this member knows to be running."""
         self._placement.refresh()
         known = {self._membership.me.name, *job.targets}
-        added = [name for name in self._placement.running if name in names and name not in known]
+        added = [name for name in sorted(set(names) - known) if name in self._placement.running]
         job.targets += added
         self._send(job, [name for name in added if name not in job.attempts], now)
 
