@@ -215,7 +215,9 @@ class Replication:
         # Observers count too, because each of them collects its own tombstones.
         others = self._membership.others()
         is_complete = all(self.progress.has(each.name, context, Durability.SEEN) for each in others)
-        return is_complete and not self.stability.is_waiting(now)
+        # During an erasure, stability does not wait for a failed observer, which may still run.
+        is_any_absent = self.stability.is_waiting(now) or self.stability.failed_observers()
+        return is_complete and not is_any_absent
 
     def request_contexts(self, now: int, names: Collection[str] | None = None) -> None:
         """Push the local writes, and then exchange causal contexts with the members `names`.

@@ -285,3 +285,23 @@ async def test_observer_keeps_a_tombstone_until_it_has_the_writes_of_a_leaver():
         await cluster.leave("n0")
         await trio.sleep(60)
         assert [name for name in ("n1", "n2") if "k" in cluster[name].map("m")] == []
+
+
+@simulated
+async def test_observer_keeps_the_tombstone_of_an_erasure_for_a_leaver_that_lists_it_as_failed():
+    async with SimulatedCluster(3, observers=["n2"]) as cluster:
+        await settle(cluster)
+        cluster["n0"].map("m")["k"] = "first"
+        await trio.sleep(3)
+        cluster.partition({"n0"})
+        cluster["n0"].map("m")["k"] = "unsent"
+        await trio.sleep(21)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: cluster["n1"].erase("m", "k", timeout=25))
+            await trio.sleep(2)
+            cluster.link("n0", "n2", loss=1.0)
+            cluster.link("n1", "n2", delay=0.3)
+            cluster.heal()
+            await cluster.leave("n0")
+        await trio.sleep(30)
+        assert [name for name in ("n1", "n2") if "k" in cluster[name].map("m")] == []
