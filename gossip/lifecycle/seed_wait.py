@@ -76,6 +76,8 @@ class SeedWait:
         """Until this time, the seed that sent `_rejection` counts as running."""
         self._rejection = ""
         """Why a seed last rejected this member, or "" if none has."""
+        self._failure_deadline = 0
+        """Until this time, `_failed_member` is awaited."""
         self._failed_member = ""
         """The latest member that failed before it announced its data, or "" if none has."""
 
@@ -90,7 +92,7 @@ class SeedWait:
 
     def awaits_failed_member(self, now: int) -> bool:
         """Return whether a member that has failed without announcing its data is still awaited."""
-        return bool(self._failed_member) and now < self.started_at + JOIN_TIMEOUT_NS
+        return now < self._failure_deadline
 
     def reason(
         self,
@@ -142,9 +144,10 @@ class SeedWait:
     def finish(self) -> None:
         self.state = WaitState.FINISHED
 
-    def on_member_failed(self, name: str) -> None:
+    def on_member_failed(self, name: str, last_contact: int) -> None:
         """Resume the wait, because the member `name` has failed without announcing its data."""
         self._failed_member = name
+        self._failure_deadline = max(self._failure_deadline, last_contact + JOIN_TIMEOUT_NS)
         if not self.is_waiting:
             self.state = WaitState.JOINING
 
