@@ -23,7 +23,8 @@ P7. A deadline is extended or cancelled only by a member that has all earlier ch
     quotas are read only by members that have all changes.
 P8. A recovery forces the lost members to leave, and the final erasure declares their disks gone.
 P9. With exact limiters, the first operation waits for the first window that has quotas (COORD-17).
-P10. An absence sees fewer than `horizon_events` deletes (DATA-21).
+P10. An absence sees fewer than `horizon_events` deletes (DATA-21). The deletes that are kept for a
+    lost disk count too, so `long_absence` first declares the lost disks gone.
 
 Allowances:
 

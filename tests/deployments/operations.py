@@ -287,6 +287,8 @@ class Operator:
 
     async def long_absence(self) -> None:
         """Cut off a host that renews data, while another host deletes it and floods the log."""
+        if self._timeline.lost_disks:
+            await self._recovery.declare_disks_gone()
         clients, absent = self._clients, self._random.choice(self._fleet.running)
         writer = self._random.choice([p for p in self._fleet.running if p.host != absent.host])
         keys = [f"login {current_time()} {number}" for number in range(4)]
