@@ -73,7 +73,9 @@ def main(dist: Path) -> None:
         folder = Path(name)
         sdist, wheel = build("sdist", ROOT, dist), build("wheel", ROOT, dist)
         with tarfile.open(sdist) as archive:
-            archive.extractall(folder, filter="data")
+            # Python has extraction filters only from 3.11.4, and Debian 12 has 3.11.2.
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)
+            archive.extractall(folder)  # noqa: S202 - this script has just built the archive
         (folder / "again").mkdir()
         again = build("wheel", folder / sdist.name.removesuffix(".tar.gz"), folder / "again")
         if again.read_bytes() != wheel.read_bytes():

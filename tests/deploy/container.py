@@ -47,6 +47,9 @@ class Stage:
         self.environment |= {"PATH": BASE_PATH, "LD_LIBRARY_PATH": "/usr/local/lib"}
         overlay(folder / "changes", "/", self.root)
         overlay(folder / "python", sys.base_prefix, self.root / "usr/local")
+        # Debian's Python has no program with the name `python`.
+        if not os.path.lexists(python := self.root / "usr/local/bin/python"):
+            python.symlink_to(Path(sys.executable).resolve().name)
         for system in ("dev", "proc"):
             run("mount", "--rbind", f"/{system}", self.root / system)
 
