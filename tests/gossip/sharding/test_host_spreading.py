@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.gossip.coordination.ownership import candidates
-from coterie.gossip.sharding.host_spreading import Site, Spreading, spread_across_hosts
+from coterie.gossip.sharding.host_spreading import Site, spread_across_hosts
 from coterie.gossip.sharding.shard_numbers import SHARDS
 
 COPIES = st.integers(1, 5)
@@ -31,11 +31,16 @@ def on_hosts(hosts):
     return name_members(Site("", host, 1) for host in hosts)
 
 
-def holders(sites, copies, spreading=Spreading.FULL, shards=32):
-    """Return the holders of each shard."""
+def rankings(sites, shards=32):
+    """Return the preference list of each shard, before it is spread across hosts."""
     weights, zones = [s.weight for s in sites.values()], [s.zone for s in sites.values()]
-    orders = [candidates([*sites], weights, zones).ranked(shard) for shard in range(shards)]
-    spread_across_hosts(orders, copies, sites, spreading)
+    return [candidates(list(sites), weights, zones).ranked(shard) for shard in range(shards)]
+
+
+def holders(sites, copies, shards=32):
+    """Return the holders of each shard."""
+    orders = rankings(sites, shards)
+    spread_across_hosts(orders, copies, sites)
     assert all(sorted(order) == sorted(sites) for order in orders)
     return [order[:copies] for order in orders]
 
@@ -67,7 +72,8 @@ def test_replica_that_moves_off_a_host_with_two_zones_keeps_both_zones_in_use():
 
 @given(layouts(ANY_WEIGHT), COPIES)
 def test_member_with_its_own_weight_stores_at_most_twice_its_share(sites, copies):
-    before, after = load(holders(sites, copies, Spreading.NONE)), load(holders(sites, copies))
+    before = load(order[:copies] for order in rankings(sites))
+    after = load(holders(sites, copies))
     total_weight = sum(site.weight for site in sites.values())
     for name, site in sites.items():
         if site.weight != 1:
@@ -83,24 +89,21 @@ def test_host_with_a_member_of_weight_1_is_used_before_any_host_is_shared(sites,
 
 
 @given(layouts(ANY_WEIGHT, hosts_span_zones=False), COPIES)
-def test_upgrade_moves_one_replica_per_further_host_and_keeps_the_first_holder(sites, copies):
-    before, after = holders(sites, copies, Spreading.WITHIN_LIMIT), holders(sites, copies)
-    for old, new in zip(before, after, strict=True):
-        assert len({*new} - {*old}) == count("host", sites, new) - count("host", sites, old)
-        assert new[0] == old[0]
+def test_spreading_keeps_the_first_holder(sites, copies):
+    for order, each in zip(rankings(sites), holders(sites, copies), strict=True):
+        assert each[0] == order[0]
 
 
 @pytest.mark.parametrize(
-    ("weight", "spreading", "shards"),
+    ("weight", "shards"),
     [
-        (1, Spreading.FULL, SHARDS),
-        (1, Spreading.WITHIN_LIMIT, 2 * (2 * SHARDS // 8)),
-        (0.5, Spreading.FULL, int(2 * 2 * SHARDS * 0.5 / 7.5)),
+        (1, SHARDS),
+        (0.5, int(2 * 2 * SHARDS * 0.5 / 7.5)),
     ],
 )
-def test_load_of_the_only_member_of_a_small_host(weight, spreading, shards):
+def test_load_of_the_only_member_of_a_small_host(weight, shards):
     sites = on_hosts("aaaaaaa") | {"small": Site("", "b", weight)}
-    assert load(holders(sites, 2, spreading, SHARDS))["small"] == shards
+    assert load(holders(sites, 2, SHARDS))["small"] == shards
 
 
 def test_members_of_a_small_host_share_its_replicas():
