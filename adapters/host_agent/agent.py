@@ -521,7 +521,7 @@ class Agent:
         if is_main and workers and self.lifetime.is_terminated and not self._is_service:
             files.touch(files.paths_of(self._application, files.STOPPED))
         own = Fingerprint.parse(self._launch.fingerprint).data_dir
-        directories = {Fingerprint.parse(each).data_dir or own for each in workers}
+        directories = {Fingerprint.parse(each).data_dir for each in workers}
         if self._launch.data_dir is None:
             is_awaited = bool(workers) or self._is_service or self._launch.may_be_stopping
         else:

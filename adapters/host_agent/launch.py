@@ -52,7 +52,7 @@ REPORT_PREFIX = b"\0coterie start report\0"
 
 
 class Fingerprint(NamedTuple):
-    """The hashes in a worker's fingerprint. A worker of 0.6.0 has only the first."""
+    """The hashes in a worker's fingerprint."""
 
     settings: str
     """The settings and the version of coterie."""

@@ -66,8 +66,7 @@ class Lifetime:
 
     def is_like_starter(self, fingerprint: str) -> bool:
         """Return whether an agent of a worker would inherit the same state as this agent."""
-        theirs = Fingerprint.parse(fingerprint).inheritance
-        return theirs == self._inheritance or not theirs or not self._inheritance
+        return Fingerprint.parse(fingerprint).inheritance == self._inheritance
 
     def is_over(self, workers: set[str], server: Server, *, is_blocking: bool) -> bool:
         """Return whether the agent must exit now.

@@ -6,8 +6,7 @@ A message is a 4-byte length followed by msgpack. A worker first sends its `Laun
 Adjacent releases must understand each other's messages. Before it responds to a `Launch` record,
 the agent passes the descriptors of its shared memory (`shared_memory.py`).
 
-The first message can also be `[command, []]`, with one of the commands below. An agent of 0.6.0
-then closes the connection.
+The first message can also be `[command, []]`, with one of the commands below.
 """
 
 from __future__ import annotations

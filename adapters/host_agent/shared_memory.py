@@ -101,7 +101,7 @@ class MemoryWriter:
         fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, int.from_bytes(os.urandom(7)))
 
     def share(self, sock: socket.socket) -> None:
-        """Pass the files to a worker, with a sign of life. A worker of 0.6.0 discards them."""
+        """Pass the files to a worker, with a sign of life."""
         # Each worker needs its own open file description, on which it locks a row of counters.
         with suppress(OSError), open(f"/proc/self/fd/{self._report_file}", "r+b", 0) as reports:
             files = socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", [self._file, reports.fileno()])

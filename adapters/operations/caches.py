@@ -64,7 +64,7 @@ def run_writes(
 ) -> list[Any]:
     """Declare the cache to the node, and then apply `calls` like `run_calls`.
 
-    `declaration` has the fields of a `Declaration`. An agent of 0.6.0 lacks this operation.
+    `declaration` has the fields of a `Declaration`.
     """
     declared = Declaration(*declaration)
     internal_api.declare_cache(started_node(), name, declared, is_sharded=is_sharded)

@@ -362,9 +362,9 @@ class ReadReports:
     """Sends the reports of one node, and calls `on_read` with each key that it receives.
 
     A report tells the other members which entries were read here, so that they evict other entries.
-    It is an internal query to each member. It is neither stored nor repeated, applications do not
-    see it, and a member of 0.6.0 declines it. A key whose report is lost or does not fit is
-    reported again by a later read, once the key has aged.
+    It is an internal query to each member. It is neither stored nor repeated, and applications do
+    not see it. A key whose report is lost or does not fit is reported again by a later read, once
+    the key has aged.
     """
 
     def __init__(self, node: NodeContext, on_read: Callable[[bytes], None]) -> None:

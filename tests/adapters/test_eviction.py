@@ -19,7 +19,6 @@ from coterie.adapters.shared_node import _Shared
 from coterie.crdt.core import values
 from coterie.crdt.core.errors import StoreFull
 from coterie.node import internal_api
-from coterie.node.errors import NodeError
 from coterie.node.threaded.base import run_in_node_thread
 from tests.node.sharded_cluster import cluster
 from tests.node.threaded_nodes import change_settings
@@ -334,17 +333,3 @@ def test_rolled_back_batch_leaves_the_statistics_unchanged(start):
         raise ZeroDivisionError
     assert statistics(node)["cachelib pages"].entries == 3
     assert statistics(node)["cachelib pages"].bytes > 3 * len(PAGE)
-
-
-def test_worker_falls_back_to_the_operation_of_an_old_agent(start, monkeypatch):
-    node, run = start(), dispatch.run
-
-    def run_old(operation, *arguments, **options):
-        if operation != "cache":
-            raise NodeError(f"the running host agent does not support {operation!r}")
-        assert arguments[1] > 0, "an old agent takes a size of 0 literally"
-        return run(operation, *arguments, **options)
-
-    monkeypatch.setattr(dispatch, "run", run_old)
-    fill(CoterieCache("pages", threshold=0), 5)
-    assert len(node.map("cachelib pages")) == 5

@@ -42,7 +42,7 @@ def has_warned(worker):
 
 @pytest.fixture
 def old_release(tmp_path):
-    """Return the prefix of a command that runs release 0.6.0."""
+    """Return the prefix of a command that runs the previous release."""
     extract_release(LATEST_RELEASE, [*PACKAGES, "adapters"], tmp_path, None)
     return "env", f"PYTHONPATH={tmp_path}:{ROOT}"
 
@@ -241,14 +241,15 @@ def test_worker_warns_of_messages_that_no_member_retains(host, other_host, cause
 @pytest.mark.parametrize("release", ["previous", pytest.param("current", marks=long)])
 def test_workers_reach_embedded_nodes(host, old_release, release):
     worker = start(host)
-    other = start(host, *old_release) if release == "previous" else start(host, embedded=True)
+    prefix = old_release if release == "previous" else ()
+    other = start(host, *prefix, embedded=True)
     assert_all_hear_each_other(worker, other)
     assert other(HAS_NODE)
     assert not worker(HAS_NODE)
 
 
 @long
-def test_worker_embeds_a_node_beside_an_agent_of_the_previous_release(host, old_release):
+def test_worker_uses_an_agent_of_the_previous_release(host, old_release):
     old, agent = start(host, *old_release), host.agent
     new = start(host)
     assert_all_hear_each_other(old, new)
@@ -256,6 +257,7 @@ def test_worker_embeds_a_node_beside_an_agent_of_the_previous_release(host, old_
     until(lambda: has_exited(agent), 60)
     newer = start(host)
     assert_all_hear_each_other(new, newer)
+    assert not new(HAS_NODE)
     assert not newer(HAS_NODE)
 
 

@@ -175,9 +175,3 @@ def test_restore_outputs_the_counts_only_on_request(agent, capsys, tmp_path):
     assert json.loads(run_reporting(capsys, *command, "--report"))["kept"] == 2
     with open(path, "rb") as file:
         assert agent.client.upload(file, "v1", "restore") == {"undeleted": 0}
-
-
-def test_dry_run_is_not_sent_to_an_agent_that_would_ignore_it(agent, capsys, monkeypatch):
-    old_route = {"post": {"parameters": [{"name": "undelete"}]}}
-    monkeypatch.setattr(Client, "get", lambda *_: {"paths": {"/v1/restore": old_route}})
-    assert "upgrade the agent" in run_failing(capsys, 1, "restore", os.devnull, "--dry-run")

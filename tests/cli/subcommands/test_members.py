@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from coterie.agent.client import AgentProblemError, Client
+from coterie.agent.client import AgentProblemError
 from coterie.cli.command import main
 from coterie.cli.demo.cluster import Agent, block
 from coterie.cli.subcommands import members
@@ -61,12 +61,6 @@ def test_doctor_lists_an_absent_directory_until_it_is_declared_gone(capsys: Outp
         assert run_text(capsys, a, "erase", "people") == (0, "erased on all members\n")
     finally:
         cluster.close(keep_logs=False)
-
-
-def test_disk_gone_is_not_sent_to_an_agent_that_would_ignore_it(agent, capsys, monkeypatch):
-    paths = {"/v1/members/{name}/force-leave": {"post": {"parameters": [{"name": "name"}]}}}
-    monkeypatch.setattr(Client, "get", lambda *_: {"paths": paths})
-    assert "upgrade the agent" in run_failing(capsys, 1, "force-leave", "b", "--disk-gone")
 
 
 def test_force_leave_requires_either_names_or_all_failed(agent: Agent, capsys: Output) -> None:

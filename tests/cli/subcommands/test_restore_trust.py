@@ -10,7 +10,6 @@ import pytest
 
 from coterie.agent import attach
 from coterie.agent.access.tokens import generate_token
-from coterie.agent.client import Client
 from coterie.node import BlockingNode, Config
 from coterie.node.configuration.key_derivation import new_secret
 from tests.cli.running import run, run_failing, run_reporting
@@ -115,10 +114,3 @@ def test_trust_is_refused_on_the_socket_of_an_agent(application, capsys, foreign
             assert "only the private socket of an application accepts --trust" in error
         finally:
             agent.terminate()
-
-
-def test_trust_is_not_sent_to_an_older_agent(capsys, foreign_backup, monkeypatch, tmp_path):
-    old_route = {"post": {"parameters": [{"name": "dry_run"}]}}
-    monkeypatch.setattr(Client, "get", lambda *_: {"paths": {"/v1/restore": old_route}})
-    options = ["--trust", "--agent", f"unix:{tmp_path}/api"]
-    assert "0.6.0 or earlier" in run_failing(capsys, 1, "restore", foreign_backup, *options)
