@@ -111,6 +111,10 @@ class GarbageCollector:
             self._collect_key(key, stable)
         return bool(unlogged_keys)
 
+    def revisit_unlogged(self) -> None:
+        """Make `truncate` collect the stable unlogged keys without waiting for the other ones."""
+        self._log.compacted.stable_keys.extend(self._queues.unlogged_keys)
+
     def _truncate_compacted_log(self, stable: CausalContext) -> bool:
         """Collect one slice of the stable compacted keys, and return whether more remain."""
         self._log.compacted.truncate(stable)

@@ -517,16 +517,19 @@ class Store(TrackingKernel):
 
     # Expiry (TTL). An expired write is hidden at first, and dropped when the node decides so.
 
-    def has_garbage(self, count: int) -> bool:
-        """Return whether at least `count` keys are stored only until some update is stable.
+    def count_garbage(self) -> int:
+        """Count the keys that are stored only until some update is stable.
 
         These are the tombstones, the removals, and the hidden keys of expired names. An entry whose
         TTL has ended does not count, because it is dropped without stability.
         """
-        expiries = self.expiries
-        keys = len(self.entries) + len(self.removals) - len(expiries.hidden)
+        visible = self.key_index.count_with_overdue()
+        return len(self.entries) + len(self.removals) - len(self.expiries.hidden) - visible
+
+    def has_garbage(self, count: int) -> bool:
+        """Return whether `count_garbage` is at least `count`."""
         # Counting the visible keys requires sorting them.
-        return keys >= count and keys - self.key_index.count_with_overdue() >= count
+        return len(self.entries) + len(self.removals) >= count and self.count_garbage() >= count
 
     def drop_expired(
         self,

@@ -23,6 +23,7 @@ from .data_hash import Commits, DataHash
 from .divergence import DivergenceRepair
 from .expected_pushes import ExpectedPushes
 from .failure_notices import FailureNotices
+from .garbage_budget import GarbageBudget
 from .lag import LagMonitor
 from .merge_buffer import MergeBuffer
 from .progress import Durability, ProgressTracker
@@ -54,6 +55,7 @@ class Replication:
         expected: Callable[[], Collection[str]],
         absences: Absences,
         notices: FailureNotices,
+        budget: GarbageBudget,
         entry_expiry: EntryExpiry,
         commits: Commits,
         rpc: Rpc,
@@ -85,6 +87,7 @@ class Replication:
             expected,
             absences,
             notices,
+            budget,
             self._on_log_truncated,
         )
         self.name_expiry = NameExpiry(shared, store, maps, entry_expiry, self._is_catching_up)

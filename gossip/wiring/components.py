@@ -79,6 +79,7 @@ from coterie.gossip.probing.port_unreachable import PortUnreachableMatcher
 from coterie.gossip.probing.prober import Prober
 from coterie.gossip.replication.absences import Absences
 from coterie.gossip.replication.failure_notices import FailureNotices
+from coterie.gossip.replication.garbage_budget import GarbageBudget
 from coterie.gossip.replication.losses import Losses
 from coterie.gossip.replication.replication import Replication
 from coterie.gossip.roster import Roster
@@ -303,6 +304,7 @@ class Components:
             self.quorum.known_names,
             self.absences,
             self.failure_notices,
+            GarbageBudget(shared, store, self.persistence),
             self.entry_expiry,
             self.persistence,
             self.rpc,

@@ -91,7 +91,7 @@ def read_ignores_own_writes(patch):
 def purges_tombstones_despite_absent_members(patch):
     """Purge tombstones after the usual retention, even while a member is absent."""
     original = ShardExpiry.tombstone_bound
-    patch.setattr(ShardExpiry, "tombstone_bound", lambda self, _, now: original(self, (), now))
+    patch.setattr(ShardExpiry, "tombstone_bound", lambda self, _: original(self, ()))
 
 
 def ignores_erasure_orders(patch):

@@ -162,6 +162,10 @@ def _progress(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "members that are asked for acks", len(replication.ack_client._open), scale.members
     yield "members that wait for acks", len(replication.ack_server._waiting), scale.members
     yield "absent members", len(replication.stability._waits), scale.members
+    budget = replication.stability._budget
+    yield "budgets of absences", len(budget._spent), scale.members + MAX_MEMBERS
+    yield "writers in the checkpoint", len(budget._checkpoint), peer.store.context.replicas
+    yield "starts of absences", len(peer.rebalancer.expiry._absent_since), MAX_MEMBERS
     yield "members that are ahead", len(lag._announced), scale.members
     yield "lag reports", len(lag._reports), scale.members
     yield "members with lag samples", len(lag._samples), len(lag._announced)
