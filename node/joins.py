@@ -79,6 +79,12 @@ class Joins:
         # A node with a fixed port may be the restarted seed of a cluster that will contact it.
         has_well_known_port = self._resources.well_known_ports is not None and not config.observer
         may_be_seed = bool(config.bind_address.port) or has_well_known_port
+        peer.search.has_unresolved_names = self.seeds.has_unresolved_names
+        peer.closed_ports.is_vacant = self._node.system.is_vacant
+        # The search need not await this host's processes, because `LocalSources` tracks them.
+        for address in (*self._resources.sibling_addresses, self._options.parent_address):
+            if address is not None:
+                peer.closed_ports.add(address)
         if self._node.system.is_cluster_new:
             peer.assume_new_cluster()
             may_be_seed = False

@@ -296,7 +296,7 @@ class Inbox:
 
     def _on_notice(self, notice: Notice, source: Address, now: int) -> None:
         """Handle the report that `source` cannot read a join request of this member."""
-        seed = self._reconnect.match_decrypt_failure(notice.nonce, source)
+        seed = self._reconnect.match_decrypt_failure(notice.nonce)
         if seed is None:
             # The notice is a duplicate or a forgery.
             self._drops["notice unknown"] += 1

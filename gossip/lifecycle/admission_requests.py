@@ -9,7 +9,7 @@ the next request therefore also goes through a relay.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from hashlib import blake2b
 from random import Random
@@ -32,7 +32,6 @@ from coterie.gossip.wire.messages import (
 )
 
 from .admission_responder import AdmissionStatus
-from .seed_wait import SeedWait
 
 UNREACHABLE_WARNING_DELAY_NS = 10 * SECOND
 """How long a member may ignore admission requests before a warning is emitted. Most crashed members
@@ -81,6 +80,7 @@ class AdmissionRequests:
     """Tracks which members have admitted this member. All state is discarded once it is ready.
 
     Args:
+        is_searching: Returns whether this member may not have found its cluster yet.
         probe_relays: A live mapping from a member to the relay through which a probe last reached
             the member.
     """
@@ -88,14 +88,14 @@ class AdmissionRequests:
     def __init__(
         self,
         shared: PeerContext,
-        seed_wait: SeedWait,
+        is_searching: Callable[[], bool],
         probe_relays: Mapping[str, str],
         random: Random,
     ) -> None:
         self._shared = shared
         self._membership = shared.membership
         self._outbox = shared.outbox
-        self._seed_wait = seed_wait
+        self._is_searching = is_searching
         self._probe_relays = probe_relays
         self._random = random
         self._requested: dict[str, Request] = {}
@@ -178,11 +178,11 @@ class AdmissionRequests:
         me = self._membership.me
         # A responder omits its context if that has the same hash as the latest cached context.
         known_hash = next(reversed(self._contexts), NO_CONTEXT_HASH)
-        is_waiting = self._seed_wait.is_waiting
+        is_searching = self._is_searching()
         for other in others:
             previous = self._latest_request(other) or Request(other.epoch)
             # A path that drops large datagrams must not prevent the admission.
-            wants_members = is_waiting and previous.attempts < MAX_MEMBER_REQUESTS
+            wants_members = is_searching and previous.attempts < MAX_MEMBER_REQUESTS
             self._outbox.send_message(other, AdmissionRequest(known_hash, int(wants_members)))
             relay = self._choose_relay(other, previous)
             if relay is not None:

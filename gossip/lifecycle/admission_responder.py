@@ -2,12 +2,12 @@
 
 A responder that is itself still looking for the cluster (`SeedWait`) sends an early admission. When
 the responder's wait ends, it releases the members that it has admitted early, by sending them a
-regular admission.
+regular admission. It also tells the waiting members when the state of its search changes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Collection, Container
 from enum import IntEnum
 from heapq import nsmallest
 
@@ -19,6 +19,7 @@ from coterie.gossip.member import (
     Claim,
     Origin,
 )
+from coterie.gossip.members.reconnect import Reconnect
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.replication.replication import Replication
 from coterie.gossip.wire.claims import encode_claim
@@ -28,11 +29,13 @@ from coterie.gossip.wire.messages import (
     IndirectAdmission,
     IndirectAdmissionRequest,
     ResponderState,
+    SearchState,
     encode_claims,
 )
 
 from .announced_data import AnnouncedData
 from .missing_members import MissingMembers
+from .search import Phase, Search
 from .seed_wait import SeedWait, WaitState
 
 MAX_CLAIMS_PER_ADMISSION = 4
@@ -67,7 +70,9 @@ class AdmissionResponder:
         *,
         store: Store,
         replication: Replication,
+        reconnect: Reconnect,
         seed_wait: SeedWait,
+        search: Search,
         announced: AnnouncedData,
         missing_members: MissingMembers,
     ) -> None:
@@ -76,11 +81,25 @@ class AdmissionResponder:
         self._outbox = shared.outbox
         self._store = store
         self._replication = replication
+        self._reconnect = reconnect
         self._seed_wait = seed_wait
+        self._search = search
         self._announced = announced
         self._missing_members = missing_members
         self._admitted_early: dict[str, bytes] = {}
-        """The members to release, each with the context hash it was sent. Empty after the wait."""
+        """The members that may be waiting for this member, each with the context hash that it was
+        sent. Empty once this member awaits nothing.
+        """
+        self._reported = (True, SearchState.IDLE)
+        """`_is_early` and the state of the search, as of the latest `report_progress`."""
+
+    @property
+    def _is_early(self) -> bool:
+        return self._seed_wait.is_waiting or self._search.failed_member is not None
+
+    @property
+    def _awaits_anything(self) -> bool:
+        return self._is_early or self._search.state is not SearchState.IDLE
 
     def on_request(self, request: AdmissionRequest, origin: Origin, _: int) -> None:
         """Respond with the requester's admission status and the local causal context."""
@@ -94,9 +113,9 @@ class AdmissionResponder:
             self._outbox.send_with_claim(origin.reply_to, listed, admission)
         else:
             frames = []
-            if status is AdmissionStatus.ADMITTED_EARLY:
+            if self._awaits_anything:
                 self._admitted_early[listed.name] = admission.context_hash
-            elif request.wants_members:
+            if request.wants_members:
                 frames = self._claims_for_release([listed.name])
             # Respond to the advertised address, so a replayed request cannot direct a large
             # response at a third party.
@@ -110,8 +129,10 @@ class AdmissionResponder:
             status = self._status_of(self._membership.get(requester), epoch)
             admission = self._build_admission(status, request.known_hash)
             # The requester could not fetch the list of missing members through the relay.
-            *fields, _missing_hash = admission
-            response = IndirectAdmission._make((requester, epoch, me.name, me.epoch, *fields))
+            *fields, _missing_hash, search = admission
+            response = IndirectAdmission._make(
+                (requester, epoch, me.name, me.epoch, *fields, search)
+            )
             self._outbox.send_message(relay, response)
 
     def _status_of(self, listed: Claim | None, epoch: int) -> AdmissionStatus:
@@ -122,11 +143,7 @@ class AdmissionResponder:
             return AdmissionStatus.OUTRANKED
         if not listed.state.running:
             return AdmissionStatus.DEPARTED
-        return (
-            AdmissionStatus.ADMITTED_EARLY
-            if self._seed_wait.is_waiting
-            else AdmissionStatus.ADMITTED
-        )
+        return AdmissionStatus.ADMITTED_EARLY if self._is_early else AdmissionStatus.ADMITTED
 
     def _build_admission(self, status: AdmissionStatus, known_hash: bytes) -> Admission:
         """Build the response for a requester that has the causal context with `known_hash`."""
@@ -141,29 +158,57 @@ class AdmissionResponder:
         dots = self._announced.awaited()
         awaited = encode(STORE, Fragment({}, dots)) if dots else b""
         return Admission(
-            int(status), context_hash, context, int(state), awaited, self._missing_members.hash()
+            int(status),
+            context_hash,
+            context,
+            int(state),
+            awaited,
+            self._missing_members.hash(),
+            int(self._search.state),
         )
 
     def forget(self, name: str) -> None:
         """Forget the member `name`, which has failed, left or restarted."""
         self._admitted_early.pop(name, None)
 
-    def release(self) -> None:
-        """Send a full admission to the members that were admitted early."""
-        frames = self._claims_for_release(self._admitted_early)
-        for name, earlier_hash in self._admitted_early.items():
+    def report_progress(self) -> None:
+        """Admit the waiting members again if the seed wait or the search has made progress."""
+        progress = (self._is_early, self._search.state)
+        if progress != self._reported:
+            self._reported = progress
+            self.admit_again(self._admitted_early)
+            if not self._awaits_anything:
+                self._admitted_early = {}
+
+    def admit_again(self, names: Collection[str]) -> None:
+        """Send a current admission to the members `names`, which would otherwise have to poll."""
+        frames = self._claims_for_release(names) if names else []
+        for name in names:
             listed = self._membership.get(name)
             if listed is not None and listed.state.running:
-                admission = self._build_admission(AdmissionStatus.ADMITTED, earlier_hash)
+                status = self._status_of(listed, listed.epoch)
+                admission = self._build_admission(status, self._admitted_early.get(name, b""))
                 self._outbox.send_message(listed, admission, *frames)
-        self._admitted_early = {}
 
     def _claims_for_release(self, released: Container[str]) -> list[bytes]:
         """Return the frames that accompany an admission which ends the wait of `released` members.
 
         A restarted seed that one member has found knows only that member. If the admission named
         no others, the seed would become ready, and `acks="all"` would ignore the rest.
+
+        A starting responder first names the members that are searching, and its own seeds, which
+        may be. A chain of new members thus learns of a silent address at its far end.
         """
-        others = [c for c in self._membership.full_others() if c.name not in released]
-        oldest = nsmallest(MAX_CLAIMS_PER_ADMISSION, others, key=lambda claim: claim.epoch)
+        urgent: set[str] = set()
+        if self._search.phase is not Phase.ENDED:
+            urgent.update(self._search.reports)
+            urgent.update(seed.name for seed in self._reconnect.running_seeds())
+        others = [
+            other
+            for other in self._membership.full_others()
+            if other.name in urgent or not (self._is_early or other.name in released)
+        ]
+        oldest = nsmallest(
+            MAX_CLAIMS_PER_ADMISSION, others, key=lambda c: (c.name not in urgent, c.epoch)
+        )
         return [encode_claims([*map(encode_claim, oldest)])] if oldest else []

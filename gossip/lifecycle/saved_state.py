@@ -24,7 +24,14 @@ from coterie.crdt.store.formats import (
 )
 from coterie.crdt.types.shard import CONTEXT_RECORD_KEY
 from coterie.gossip.expiry.saved_deadlines import SavedDeadlines
-from coterie.gossip.persistence import DATA_PREFIX, IDENTITY_KEY, SHARD_PREFIX, Persistence
+from coterie.gossip.persistence import (
+    DATA_PREFIX,
+    EPOCH_KEY,
+    IDENTITY_KEY,
+    READINESS_KEY,
+    SHARD_PREFIX,
+    Persistence,
+)
 from coterie.gossip.sharding import shard_numbers
 from coterie.gossip.sharding.replicas import COMPLETE_MARKER_KEY, RETAINED_MARKER_KEY
 
@@ -40,6 +47,7 @@ class Summary(NamedTuple):
     has_shards: bool
     has_only_retained_shards: bool
     """Whether all replicas were handed off, so that other directories have newer ones."""
+    was_ready: bool
 
 
 def summary_keys() -> list[bytes]:
@@ -50,7 +58,13 @@ def summary_keys() -> list[bytes]:
         for shard_id in range(shard_numbers.SHARDS)
         for key in (CONTEXT_RECORD_KEY, COMPLETE_MARKER_KEY, RETAINED_MARKER_KEY)
     ]
-    return [IDENTITY_KEY, *(DATA_PREFIX + key for key in contexts), *shards]
+    return [
+        IDENTITY_KEY,
+        EPOCH_KEY,
+        READINESS_KEY,
+        *(DATA_PREFIX + key for key in contexts),
+        *shards,
+    ]
 
 
 def summarize(records: Mapping[bytes, bytes]) -> Summary:
@@ -65,7 +79,8 @@ def summarize(records: Mapping[bytes, bytes]) -> Summary:
     # Each key starts with the two bytes of its shard number.
     is_retained = all(key[:2] + RETAINED_MARKER_KEY in shards for key in shards if key)
     is_retained &= not any(key[2:] == COMPLETE_MARKER_KEY for key in shards)
-    return Summary(persistence.former_directory_id(), context, bool(shards), is_retained)
+    was_ready = persistence.shows_readiness(context)
+    return Summary(persistence.former_directory_id(), context, bool(shards), is_retained, was_ready)
 
 
 def load_store(records: Mapping[bytes, bytes]) -> Store:

@@ -4,24 +4,16 @@ Members that start together may at first reach only each other, so a response al
 that the cluster was found. The wait ends in one of two ways:
 
 * A member that has finished its own wait admits this member.
-* Nothing is left to wait for: every seed has responded, or has been silent for `JOIN_TIMEOUT_NS`.
+* Nothing is left to wait for: every seed has responded, or has been awaited for `JOIN_TIMEOUT_NS`.
 
 A seed that rejects this member is not silent, and each rejection restarts the timeout. A rollout
 with a wrong secret thus stops at its first member, instead of forming a second cluster.
 
-A member that fails before it has announced its data counts as a silent seed. Suppose that B's only
-seed A responds to the join request, and that a brief outage begins before A admits B. If B stopped
-waiting when it declares A failed, a rollout would stop A, which has the only copy of the data.
-
 A member with a fixed port and no stored state may itself be a restarted seed, which knows no
 address of its cluster. It waits for at least `SEED_WAIT_NS`, so that the cluster can contact it.
 
-    From           Event                         To
-    STARTING       `start(may_be_seed=True)`     POSSIBLE_SEED
-    STARTING       The timer fires               JOINING
-    POSSIBLE_SEED  The timer fires               JOINING
-    Any state      `finish`                      FINISHED
-    FINISHED       `on_member_failed`            JOINING
+This wait applies to every member. A member without stored state must also finish its search
+(`search.py`), which no starting member can end.
 """
 
 from __future__ import annotations
@@ -44,7 +36,7 @@ The sender will soon suspect that process, and then send a join request.
 
 
 class WaitState(Enum):
-    """The progress of the wait."""
+    """The progress of the wait, which only moves forward."""
 
     STARTING = auto()
     """Less than `SEED_WAIT_NS` has passed, so silence means nothing yet."""
@@ -76,10 +68,6 @@ class SeedWait:
         """Until this time, the seed that sent `_rejection` counts as running."""
         self._rejection = ""
         """Why a seed last rejected this member, or "" if none has."""
-        self._failure_deadline = 0
-        """Until this time, `_failed_member` is awaited."""
-        self._failed_member = ""
-        """The latest member that failed before it announced its data, or "" if none has."""
 
     @property
     def is_waiting(self) -> bool:
@@ -90,14 +78,10 @@ class SeedWait:
         """Whether it is too early to conclude from silence that this member is alone."""
         return self.state in (WaitState.STARTING, WaitState.POSSIBLE_SEED)
 
-    def awaits_failed_member(self, now: int) -> bool:
-        """Return whether a member that has failed without announcing its data is still awaited."""
-        return now < self._failure_deadline
-
     def reason(
         self,
         now: int,
-        silent_seeds: Sequence[Address],
+        awaited_seeds: Sequence[Address],
         *,
         has_met_others: bool,
         awaits_first_admission: bool,
@@ -105,20 +89,18 @@ class SeedWait:
         """Return why the wait must continue, or "" if nothing is left to wait for.
 
         Args:
-            silent_seeds: The seeds that have neither responded nor timed out.
+            awaited_seeds: The seeds that have neither responded nor timed out.
             has_met_others: This member has seen another member running.
             awaits_first_admission: Other members are listed, but none has admitted this member.
         """
-        if silent_seeds or now < max(self._resolution_deadline, self._rejection_deadline):
+        if awaited_seeds or now < max(self._resolution_deadline, self._rejection_deadline):
             if self._rejection:
                 return self._rejection
             if not has_met_others:
                 return "no other member has answered yet"
-            if silent_seeds:
-                return f"{silent_seeds[0]} has not answered yet"
+            if awaited_seeds:
+                return f"{awaited_seeds[0]} has not answered yet"
             return "the join addresses are still being resolved"
-        if self.awaits_failed_member(now):
-            return f"{self._failed_member} has not answered yet"
         # Only an admission shows whether its sender is a possible seed.
         may_have_joined_possible_seed = self.expects_contact and awaits_first_admission
         if now < self._contact_deadline or may_have_joined_possible_seed:
@@ -143,13 +125,6 @@ class SeedWait:
 
     def finish(self) -> None:
         self.state = WaitState.FINISHED
-
-    def on_member_failed(self, name: str, last_contact: int) -> None:
-        """Resume the wait, because the member `name` has failed without announcing its data."""
-        self._failed_member = name
-        self._failure_deadline = max(self._failure_deadline, last_contact + JOIN_TIMEOUT_NS)
-        if not self.is_waiting:
-            self.state = WaitState.JOINING
 
     def stop_timer(self) -> None:
         self._timers.stop("contact")

@@ -41,6 +41,7 @@ from coterie.gossip.inbound.probe_handler import ProbeHandler
 from coterie.gossip.latency.coordinates import Vivaldi
 from coterie.gossip.lifecycle.auto_naming import CONFLICT_REPORT_DELAY_NS, AutoNamer
 from coterie.gossip.lifecycle.clone_detection import CloneDetector
+from coterie.gossip.lifecycle.cluster_data import ClusterData
 from coterie.gossip.lifecycle.early_expiry import EarlyExpiry
 from coterie.gossip.lifecycle.final_writes import FinalWrites
 from coterie.gossip.lifecycle.force_leave import ForceLeave
@@ -63,6 +64,7 @@ from coterie.gossip.member import (
 )
 from coterie.gossip.members.address_discovery import AddressDiscovery, AddressFrom
 from coterie.gossip.members.anti_entropy import AntiEntropy
+from coterie.gossip.members.closed_ports import ClosedPorts
 from coterie.gossip.members.dissemination import Dissemination
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.members.quorum import ExpectedMembers, Quorum
@@ -127,6 +129,7 @@ class PeerOptions:
     suspended_for: int | None
     hostname: str
     min_members: int
+    bootstrap: bool
     observer: bool
     owns_keys: bool
 
@@ -271,13 +274,14 @@ class Components:
         shared = self.shared
         self.keys = KeyringSync(shared, self.channel, self.persistence.save_keyring)
         self.key_rotation = KeyRotation(shared, self.channel)
-        self.reconnect = Reconnect(shared, options.well_known_ports)
-        self.seed_watch = SeedWatch(shared, self.reconnect)
-        self.anti_entropy = AntiEntropy(shared)
-        self.dissemination = Dissemination(shared)
         self.messaging = Messaging(shared)
         self.broadcasts = self.messaging.broadcasts
         self.rpc = self.messaging.rpc
+        self.closed_ports = ClosedPorts(shared, self.rpc)
+        self.reconnect = Reconnect(shared, self.closed_ports, options.well_known_ports)
+        self.seed_watch = SeedWatch(shared, self.reconnect)
+        self.anti_entropy = AntiEntropy(shared)
+        self.dissemination = Dissemination(shared)
         self.address_discovery = AddressDiscovery(
             shared, self.reconnect, options.address_from, single_family=options.single_family
         )
@@ -413,6 +417,9 @@ class Components:
             absences=self.absences,
             drops=self.drops,
         )
+        self.cluster_data = ClusterData(
+            self.store, was_ready=self.persistence.was_ready, bootstrap=options.bootstrap
+        )
         self.readiness_check = ReadinessCheck(
             shared,
             store=self.store,
@@ -421,6 +428,7 @@ class Components:
             lanes=self.lanes,
             missing_members=self.missing_members,
             persistence=self.persistence,
+            cluster_data=self.cluster_data,
             probe_relays=self.prober.failed_direct,
             min_members=options.min_members,
             renames_on_conflict=options.auto_name,
@@ -442,7 +450,7 @@ class Components:
     def _create_leave(self) -> None:
         self.observer = Observer(self.shared, self.store, self.replication, self.quorum)
         self.handoff = Handoff(
-            self.shared, self.store, self.replication, self.rpc, self.persistence
+            self.shared, self.store, self.replication, self.rpc, self.persistence, self.cluster_data
         )
         self.early_expiry = EarlyExpiry(
             shared=self.shared,

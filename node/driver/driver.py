@@ -97,6 +97,7 @@ class Driver:
         self._lock = lock
         self.system = system
         self.sock = sock
+        self._is_listening = True
         self.undelivered: Counter[str] = Counter()
         """The number of datagrams that could not be sent or delivered, by error name."""
         self.disk = disk
@@ -230,10 +231,13 @@ class Driver:
 
     async def run_receiver(self) -> None:
         """Receive datagrams until cancelled."""
-        while True:
+        while self.peer.phase != "left":
             await self.system.readable(self.sock)
             self.drain()
             self.flushes.allow_immediate_flush()
+        # An open port that never responds would look like an outage, and make other members wait.
+        self._is_listening = False
+        await self.system.stop_listening(self.sock)
 
     async def wait_for_datagrams(
         self, timeout: float, until: Callable[[], bool] = lambda: True
@@ -295,6 +299,8 @@ class Driver:
         return is_empty
 
     def _drain(self) -> bool:
+        if not self._is_listening:
+            return True
         has_received = is_empty = False
         now = clock()
         self._turns.on_drain_start(now)

@@ -97,7 +97,7 @@ class Turns:
         pacer = self._peer.pacer
         if pacer.postponed_slices:
             self._run_postponed_slices(merges=self._extension_ns > 0)
-        if self._extension_ns:
+        if self._extension_ns and self._peer.phase != "left":
             self._extend_turn(self._extension_ns / NS)
         if pacer.busy_slices:
             self._step_began_at, self._cpu_ns_before_step = clock(), process_time_ns()

@@ -18,6 +18,7 @@ import trio
 
 from coterie import gossip
 from coterie.gossip.counters.lanes import LANE_TIMEOUT_NS
+from coterie.gossip.members.reconnect import JOIN_TIMEOUT_NS
 from coterie.node.concurrency.initial_data import MAX_START_WAIT_SECONDS, InitialDataMissing
 from coterie.node.concurrency.node_lock import uninterrupted
 from coterie.node.configuration import observers
@@ -33,6 +34,9 @@ log = logging.getLogger("coterie")
 
 DATA_POLL_SECONDS = 0.02
 """How often a starting node checks whether it still has to wait, when no datagram arrives."""
+
+SEARCH_GRACE_SECONDS = 1.0
+"""Covers the last attempt of a search, and the first data of a member that responds to it."""
 
 LANE_POLL_SECONDS = 0.002
 """How often a starting node checks whether it has inherited a counter lane."""
@@ -87,6 +91,8 @@ class DataWait:
         timeout = self.timeout
         with suppress(NodeClosed):
             await wait_for_initial_data(self._node, timeout)
+            if timeout >= JOIN_TIMEOUT_NS / NS:
+                await self._outlast_search(peer)
         if peer.phase != "running":
             # Another task has called `leave`.
             return
@@ -101,6 +107,13 @@ class DataWait:
                 peer.readiness.reason,
                 extra=log_event("node.incomplete", "seconds", "reason"),
             )
+
+    async def _outlast_search(self, peer: gossip.Peer) -> None:
+        """Wait for the result of a search that times out together with the default `timeout`."""
+        if peer.cluster_data.wait_reason():
+            return
+        while peer.lacks_initial_data and peer.search.is_undecided:
+            await wait_for_initial_data(self._node, SEARCH_GRACE_SECONDS)
 
     async def _wait_for_lane(self, peer: gossip.Peer) -> None:
         """Delay startup briefly, so that the first increments continue an existing counter lane."""

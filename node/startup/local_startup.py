@@ -155,6 +155,9 @@ class LocalStartup:
         if shared_dir is None:
             return
         summaries = await self._summarize()
+        for path, summary in summaries.items():
+            if summary.was_ready:
+                apply(peer.cluster_data.add_goal, str(path), summary.context)
         grace_ends_at = trio.current_time() + REPLICATION_GRACE_SECONDS
 
         def count_missing(path: Path) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from coterie.gossip import Address
 from coterie.node.configuration import observers
 from coterie.node.configuration.config import Config
 
@@ -27,6 +28,8 @@ class StartOptions:
         """Whether a write is saved only once another member has committed it, as in a pool worker
         that has left its `data_dir` unused.
         """
+        self.parent_address: Address | None = None
+        """The address of the observer in this process that has started this node, if any."""
         self.parent_keyring: bytes | None = None
         """The keyring of the node that forked or started this one, if any."""
 

@@ -80,6 +80,7 @@ def create_peer(
             tags=config.tags,
             expected=config.expected,
             min_members=config.min_members,
+            bootstrap=config.bootstrap,
             observer=config.observer,
             owns_keys=options.owns_keys and not options.is_recovering,
             recovered=disk.recovered if disk is not None else None,

@@ -123,6 +123,7 @@ class Promotion:
         member = Node(config)
         runtime_of(member).options.owns_keys = False
         runtime_of(member).options.parent_keyring = peer.keys.export()
+        runtime_of(member).options.parent_address = peer.address
         async with member:
             runtime.resources.storage_member_disk = runtime_of(member).disk
             # Shards belong on the member with the disk.

@@ -68,6 +68,10 @@ class Wire:
         self._sockets[index] = WireSocket(self, index)
         return self._sockets[index]
 
+    def is_bound(self, address: Address) -> bool:
+        """Return whether a process is listening at `address`."""
+        return self._index.get(address) in self._sockets
+
     def unregister(self, sock: WireSocket) -> None:
         """Unregister `sock`, so that its host refuses further datagrams."""
         if self._sockets.get(sock.index) is sock:

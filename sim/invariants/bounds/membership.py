@@ -9,8 +9,10 @@ from coterie.gossip.inbound.inbox import MAX_PREVIOUS_NAMES
 from coterie.gossip.latency.rtt import LATENCY_SAMPLES
 from coterie.gossip.lifecycle.admission_requests import MAX_CACHED_CONTEXTS
 from coterie.gossip.lifecycle.auto_naming import MAX_CONFLICTS
+from coterie.gossip.lifecycle.cluster_data import MAX_GOALS
 from coterie.gossip.member import MAX_MEMBERS
 from coterie.gossip.members.address_discovery import MAX_TESTS
+from coterie.gossip.members.closed_ports import MAX_RECORDED_REQUESTS
 from coterie.gossip.members.fallback_paths import MAX_TRIALS
 from coterie.gossip.members.reconnect import MAX_PENDING_JOINS
 from coterie.gossip.members.suspicion import MAX_CASES
@@ -123,6 +125,9 @@ def _joins(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "addresses to join", len(reconnect._join_addresses), 2 * scale.members
     yield "addresses that responded", len(reconnect._responders), 2 * scale.members
     yield "awaited addresses", len(reconnect._join_deadlines), 2 * scale.members
+    yield "once occupied addresses", len(reconnect._once_occupied), 2 * scale.members
+    yield "closed ports", len(reconnect.closed_ports.addresses), 2 * scale.members
+    yield "recorded join requests", len(reconnect.closed_ports._requests), MAX_RECORDED_REQUESTS
     yield "hosts that cannot decrypt", len(reconnect._decrypt_failure_hosts), 2 * scale.members
     yield "addresses of other clusters", len(reconnect._shared_port_addresses), 2 * scale.members
     yield "pending join requests", len(reconnect._pending_joins), MAX_PENDING_JOINS
@@ -139,6 +144,9 @@ def _readiness(peer: Peer, scale: Scale) -> Iterator[Size]:
     requests = check._requests
     yield "admissions received", len(requests._admitted), scale.members
     yield "members admitted early", len(check.responder._admitted_early), scale.members
+    yield "search reports", len(check.search.reports), scale.members
+    yield "searching members", len(check._searching_members), scale.members
+    yield "goals of cluster data", len(peer.cluster_data._goals), MAX_GOALS
     yield "admission requests", len(requests._requested), scale.members
     yield "relays for admission requests", len(requests._probe_relays), scale.members
     yield "admission rejections", len(requests._rejections), scale.members

@@ -150,13 +150,13 @@ GOLDEN: list[tuple[Message, str]] = [
     (ObservedAddress("10.0.0.7", 7847), "930dc4040a000007cd1ea7"),
     (AdmissionRequest(HASH, 1), "9310c408313233343536373801"),
     (
-        Admission(1, HASH, b"context", 2, b"awaited", HASH),
-        "971101c4083132333435363738c407636f6e7465787402c40761776169746564c4083132333435363738",
+        Admission(1, HASH, b"context", 2, b"awaited", HASH, 2),
+        "981101c4083132333435363738c407636f6e7465787402c40761776169746564c408313233343536373802",
     ),
     (IndirectAdmissionRequest("a", 5, "b", HASH), "952da16105a162c4083132333435363738"),
     (
-        IndirectAdmission("a", 5, "b", 6, 1, HASH, b"context", 2, b"awaited"),
-        "9a2ea16105a1620601c4083132333435363738c407636f6e7465787402c40761776169746564",
+        IndirectAdmission("a", 5, "b", 6, 1, HASH, b"context", 2, b"awaited", 2),
+        "9b2ea16105a1620601c4083132333435363738c407636f6e7465787402c4076177616974656402",
     ),
     (RangeHashRequest(6, b"ends", HASH), "942506c404656e6473c4083132333435363738"),
     (RangeHashResponse(6, b"\1", b"context"), "942606c40101c407636f6e74657874"),
@@ -307,7 +307,13 @@ messages = st.one_of(
     st.builds(ObservedAddress, hosts, st.integers(1, 65535)),
     st.builds(AdmissionRequest, hashes, st.integers(0, 1)),
     st.builds(
-        Admission, st.integers(0, U32), hashes, st.binary(), st.integers(0, U32), st.binary()
+        Admission,
+        st.integers(0, U32),
+        hashes,
+        st.binary(),
+        st.integers(0, U32),
+        st.binary(),
+        search=st.integers(0, U32),
     ),
     st.builds(IndirectAdmissionRequest, names, u64, names, hashes),
     st.builds(
@@ -321,6 +327,7 @@ messages = st.one_of(
         st.binary(),
         st.integers(0, U32),
         st.binary(),
+        st.integers(0, U32),
     ),
     st.builds(TagsRequest, names, st.binary(min_size=16, max_size=16)),
     st.builds(TagsResponse, names, tags),

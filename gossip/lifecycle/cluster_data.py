@@ -1,0 +1,46 @@
+"""Tracks whether this member has the data of an established cluster.
+
+To an empty member, a first start and an outage look the same, so no timeout can tell them apart.
+With `bootstrap` off, the operator states that a cluster exists. The member then stays unready until
+it has proof that it has that cluster's data. The same proof ends the search (`search.py`).
+"""
+
+from __future__ import annotations
+
+from coterie.crdt import CausalContext, Store
+
+MAX_GOALS = 64
+
+
+class ClusterData:
+    """Whether this member was once ready, or has all the data of a member that was."""
+
+    def __init__(self, store: Store, *, was_ready: bool, bootstrap: bool) -> None:
+        self._store = store
+        self._bootstrap = bootstrap
+        self._is_complete = was_ready
+        self._goals: dict[str, CausalContext] = {}
+        """The data of each ready member or directory. Any one of these goals is enough."""
+
+    def add_goal(self, source: str, context: CausalContext) -> None:
+        """Record that the member or directory `source` is or was ready, and has `context`."""
+        if not self._is_complete:
+            self._goals[source] = context
+            if len(self._goals) > MAX_GOALS:
+                del self._goals[next(iter(self._goals))]
+
+    def mark_complete(self) -> None:
+        self._is_complete = True
+        self._goals.clear()
+
+    def is_complete(self) -> bool:
+        """Return whether the data is here. Once true, the result stays true."""
+        if any(map(self._store.context.covers, self._goals.values())):
+            self.mark_complete()
+        return self._is_complete
+
+    def wait_reason(self) -> str:
+        """Return why this member must not become ready, or "" if it may."""
+        if self._bootstrap or self.is_complete():
+            return ""
+        return "`bootstrap` is false, so it needs the data of a ready member"

@@ -1,0 +1,74 @@
+"""Makes a leaver without a disk wait while a successor may be at a silent join address.
+
+Suppose that B joins A, and that neither has a disk. A restarts just as the network fails, hears
+from nobody, and becomes ready. The rollout then stops B, which has the only copy of the data. B
+knows that A has left, but not that A is back, so it must ask A's address until it gets an answer.
+
+The member table does not tell whether a leaver is the last member, because the listed members may
+be leaving too, or may have restarted during the outage. Only the response of a member that stays
+does.
+"""
+
+from __future__ import annotations
+
+from coterie.gossip.member import ALIVE, Address
+from coterie.gossip.members.reconnect import Reconnect
+from coterie.gossip.peer_context import PeerContext
+
+from .handoff import Handoff
+
+
+class LastCopy:
+    """Asks the join addresses at which this member has known a full member."""
+
+    def __init__(self, shared: PeerContext, reconnect: Reconnect, handoff: Handoff) -> None:
+        self._timing = shared.timing
+        self._warnings = shared.warnings
+        self._reconnect = reconnect
+        self._handoff = handoff
+        self._began_at = 0
+        self._ask_at = 0
+        self._addresses: list[Address] = []
+        """The addresses that have been silent since `begin`."""
+
+    def begin(self, now: int) -> None:
+        """Treat the addresses as silent again, whatever their hosts have reported before."""
+        self._began_at = now
+        self._ask_at = now
+        self._addresses = self._reconnect.once_occupied_addresses()
+        self._reconnect.closed_ports.on_leave()
+
+    def awaits_successor(self, now: int) -> bool:
+        """Return whether an address is still silent, and no member that stays has responded."""
+        if self._handoff.has_response or not self._handoff.may_extend(now):
+            return False
+        reconnect = self._reconnect
+        of_leavers = {
+            address
+            for name in self._handoff.leaving_names()
+            for address in reconnect.configured_addresses_of(name)
+        }
+        self._addresses = [
+            address
+            for address in self._addresses
+            if address not in of_leavers and reconnect.open_ports(address)
+        ]
+        return bool(self._addresses)
+
+    def ask(self, now: int) -> None:
+        """Send join requests if they are due, and log the reason for a wait that is not brief."""
+        if now < self._ask_at:
+            return
+        interval = self._timing.pull_delay
+        waited = now - self._began_at
+        self._ask_at = now + interval
+        if waited < interval:
+            # A running member usually responds to a poll, which costs less than a join request.
+            self._reconnect.ask(self._reconnect.unresponsive_addresses(self._addresses))
+            return
+        self._reconnect.check_vacancy(self._addresses)
+        self._reconnect.ask(self._addresses)
+        may_respond = any(other.state is ALIVE for other in self._handoff.remaining_members())
+        usual_wait = self._timing.leave_timeout // 3 if may_respond else 2 * interval
+        if waited >= usual_wait and self.awaits_successor(now):
+            self._warnings.warn("awaiting successor", now, self._addresses[0])
