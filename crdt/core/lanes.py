@@ -29,6 +29,9 @@ SEPARATOR = b"/"
 COUNTER_KIND = b"\x02"
 """`PNCounter.KIND`, which precedes the name of a part in its key."""
 
+MAX_PRIVATE_PARTS = 4096
+"""Maximum number of parts to move to another lane, which happens in a single step."""
+
 
 class LaneWriter:
     """The lane in which one replica increments counters and writes to shards.
@@ -45,6 +48,10 @@ class LaneWriter:
         self.last_used_lane = ""
         """The lane of the replica's most recent increment or sharded write."""
         self._part_count = 0
+        self.private_parts: list[bytes] | None = None
+        """The keys of the parts that were created while a takeover was delayed. None without such a
+        delay, and once another member or a backup may have seen the parts.
+        """
         self.tombstones: dict[str, dict[bytes, None]] = {}
         """The keys of the reset parts that all members have seen, by lane."""
         self.erased: dict[str, dict[str, tuple[int, int]]] = {}
@@ -70,6 +77,11 @@ class LaneWriter:
         # A lane's name starts with the ID of the replica that created it. All IDs have one length.
         author = "" if self.lane.startswith(self._replica) else f"{self._replica}."
         return self.prefix() + f"{author}{self._part_count:x}".encode()
+
+    def on_part_created(self, key: bytes) -> None:
+        """Add `key` to `private_parts`, if the part can be moved later."""
+        if self.private_parts is not None and len(self.private_parts) < MAX_PRIVATE_PARTS:
+            self.private_parts.append(key)
 
     def next_shard_dot(self, shard_id: int) -> Dot:
         """Reserve the dot for a write to a shard."""

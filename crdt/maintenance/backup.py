@@ -72,6 +72,8 @@ class Backup:
         """Copy the next slice of keys. Return False once the backup is complete."""
         store = self._store
         store.complete_pending_change()
+        if store.lanes is not None:
+            store.lanes.private_parts = None
         # Update the indexes, then copy the visible keys, the invisible keys and the changed keys.
         if store.key_index.advance() or store.hashes.advance():
             return True

@@ -118,6 +118,12 @@ def parse_key(key: bytes) -> tuple[str, type[Replicated], bytes]:
     return name, TYPES[step.kind.KIND], key[: step.end]
 
 
+def value_prefix(key: bytes) -> bytes:
+    """Return the key prefix of the innermost value that `key` belongs to."""
+    *_, innermost = walk(key, TYPES)
+    return key[: innermost.end]
+
+
 def counter_part(key: bytes) -> bytes:
     """Return the name of the part at `key`, or b"" if `key` does not belong to a `PNCounter`."""
     *_, innermost = walk(key, TYPES)

@@ -18,7 +18,7 @@ from coterie.crdt.types.bounded_counter import BoundedCounter
 from .formats import (
     INTERNAL_KEY_PREFIX,
     StoreSchema,
-    parse_key,
+    value_prefix,
 )
 
 
@@ -40,10 +40,10 @@ class WorkQueues:
         """
         self.changed_internal_keys: dict[bytes, None] = {}
         """For the protocol's components: the changed keys of the node's own values."""
-        self.changed_rights: dict[bytes, None] | None = None
-        """For a member that has inherited the rights of a stopped process: the prefixes of the
-        bounded counters that merges have changed. None while this queue is disabled
-        (`gossip/counters/rights.py`).
+        self.changed_rights: dict[bytes, bool] | None = None
+        """For inheriting and returning rights: the prefixes of the bounded counters that merges or
+        removals have changed, each with whether it has new writes. None while this queue is
+        disabled (`gossip/counters/rights.py`).
         """
         self.unchecked_keys: dict[bytes, None] | None = None
         """For the check that no counter has come back after `erase` removed its tombstones: all
@@ -66,17 +66,27 @@ class WorkQueues:
                 add_spans(self.unsent, key, spans)
         if not change.is_local:
             self.add_merged(change.leaves)
+        if change.removed_keys:
+            self._add_changed_rights(change.removed_keys, has_writes=False)
 
     def add_merged(self, keys: Collection[bytes]) -> None:
         """Queue `keys`, which have new writes of other replicas, for the checks of counters."""
-        if self.changed_rights is not None:
-            for key in keys:
-                if BoundedCounter.KIND in key and StoreSchema.leaf_type(key) is BoundedCounter:
-                    _, _, prefix = parse_key(key)
-                    self.changed_rights[prefix] = None
+        self._add_changed_rights(keys, has_writes=True)
         if self.unchecked_keys is not None:
             for key in keys:
                 self.unchecked_keys[key] = self.unchecked_keys.pop(key, None)
+
+    def _add_changed_rights(self, keys: Iterable[bytes], *, has_writes: bool) -> None:
+        if self.changed_rights is not None:
+            for key in keys:
+                if BoundedCounter.KIND in key and StoreSchema.leaf_type(key) is BoundedCounter:
+                    prefix = value_prefix(key)
+                    self.changed_rights[prefix] = self.changed_rights.get(prefix) or has_writes
+
+    def add_bounded_counter(self, prefix: bytes) -> None:
+        """Add `prefix` to `changed_rights`, unless that queue is disabled."""
+        if self.changed_rights is not None:
+            self.changed_rights[prefix] = True
 
     def add_expired(self, key: bytes) -> None:
         """Queue `key`, whose visibility has changed because of a TTL."""

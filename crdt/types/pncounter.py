@@ -152,7 +152,20 @@ class PNCounter(Counter):
         for key in kernel.key_index.list_range(lane_prefix, after_prefix(lane_prefix)):
             if not self._has_takeover_mark(kernel.entries[key]):
                 return key
-        return self._prefix + lanes.new_part()
+        key = self._prefix + lanes.new_part()
+        lanes.on_part_created(key)
+        return key
+
+    def _move_part(self, key: bytes) -> None:
+        """Move the part at `key`, which no other replica has seen, into the current lane."""
+        entry = self._entry(key.removeprefix(self._prefix))
+        if not entry or not self.is_visible(entry):
+            return
+        target = self._own_key()
+        parts = _merge_parts(entry), _merge_parts(self._kernel.entries.get(target, ()))
+        totals = tuple(first + second for first, second in zip(*parts, strict=True))
+        if max(totals) <= MAX_COUNTER_TOTAL:
+            self._kernel.write_many([(target, totals, 0)], [key], as_batch=True)
 
     @staticmethod
     def _terms(name: bytes, entry: Entry) -> Terms:  # noqa: ARG004

@@ -24,7 +24,8 @@ lane. The following rules ensure this without a timeout, a failure detector or a
    the data directories of all recent members. A later process takes over the lane by adding its
    replica ID, and owns the lane once every acceptor has persisted that write as the only version of
    the record. If two takeovers compete, each acceptor persists one of them first, so a single
-   acceptor that was never cloned is enough to prevent two owners.
+   acceptor that was never cloned is enough to prevent two owners. `takeover_delay.py` protects
+   a lane that has only one acceptor.
 
 The records are entries of an internal map, and are never deleted. This module reads all concurrent
 versions of a record, and a record with several has no owner. Each version travels with its writer's
@@ -53,12 +54,14 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
-from coterie.crdt import Store
+from coterie.crdt import PNCounter, Store
 from coterie.crdt.core.context import Dot
 from coterie.crdt.core.shard_writer import parse_writer_id
 from coterie.crdt.core.values import Value, pack
+from coterie.crdt.store.formats import value_prefix
 from coterie.gossip.counters.archived_parts import ArchivedParts
 from coterie.gossip.counters.erased_parts import ErasedParts
+from coterie.gossip.counters.takeover_delay import CONTACT_WAIT_NS, TakeoverDelay
 from coterie.gossip.identity import directory_id
 from coterie.gossip.member import Claim, has_disk, replica_name
 from coterie.gossip.peer_context import PeerContext
@@ -118,6 +121,7 @@ class Lanes:
     Args:
         flush: Pushes local writes immediately.
         when_saved: Calls its argument once all changes so far are on disk.
+        has_data_of: Returns whether this member has caught up with the named member.
     """
 
     def __init__(
@@ -129,6 +133,7 @@ class Lanes:
         *,
         flush: Callable[[int], None],
         when_saved: Callable[[Callable[[int], None], int], None],
+        has_data_of: Callable[[str], bool],
     ) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
@@ -171,6 +176,12 @@ class Lanes:
         """Whether a request for a lane is in flight."""
         self.is_acquiring = False
         """Whether readiness is waiting for a lane."""
+        self._delay = TakeoverDelay(shared, has_data_of)
+
+    @property
+    def is_awaiting_cluster(self) -> bool:
+        """Whether readiness is waiting for a delayed takeover. The member's calls do not wait."""
+        return "await cluster" in self._timers
 
     @property
     def is_in_use(self) -> bool:
@@ -249,6 +260,20 @@ class Lanes:
             # incremented in its default lane, which is then abandoned.
             self.writer.lane = lane
             self._wants_lane = False
+            self._move_private_parts()
+
+    def _move_private_parts(self) -> None:
+        """Move the increments that were made during a `TakeoverDelay` into the current lane."""
+        keys = self.writer.private_parts
+        self.writer.private_parts = None
+        if not keys or not self._maps.is_open:
+            return
+        with self._store.unlimited():
+            self._store.remove_tombstones(keys)
+            for key in keys:
+                prefix = value_prefix(key)
+                kind = PNCounter.KIND, len(prefix)
+                PNCounter.view_of(self._store, prefix, kind)._move_part(key)
 
     def _disown(self, lane: str) -> None:
         self._owned.pop(lane, None)
@@ -283,8 +308,12 @@ class Lanes:
             if self._store.in_batch:
                 self._timers.set("retry", now + RETRY_INTERVAL_NS, self.run_pending)
             return
+        if self._delay.is_active:
+            self._delay.check(now)
         self._serve_requests(now)
         self._request_lane(now)
+        if not self._delay.is_active and not self._takeovers:
+            self._timers.stop("await cluster")
         # `housekeeping` marks these writes as the protocol's own. An observer does not delay its
         # leave for such writes.
         with self._shared.housekeeping():
@@ -331,6 +360,23 @@ class Lanes:
 
     # Acquiring a lane.
 
+    def await_cluster(self, now: int) -> None:
+        """Start a `TakeoverDelay` if needed, because a cluster may know this member's address."""
+        if self._parked_alone():
+            self.writer.private_parts = []
+            self._delay.start(now)
+            self._timers.set("await cluster", now + CONTACT_WAIT_NS, self._on_contact_wait_over)
+
+    def _on_contact_wait_over(self, now: int) -> None:
+        self.run_pending(now)
+        if self._takeovers:
+            self._timers.set("await cluster", now + LANE_TIMEOUT_NS, self.run_pending)
+
+    def _parked_alone(self) -> list[str]:
+        """Return the parked lanes whose only acceptor is this member's directory."""
+        parked = LaneRecord("", (directory_id(self._membership.me.key),), is_spare=False)
+        return [lane for lane, record in self._records.items() if record == parked]
+
     def start_acquiring(self, now: int) -> None:
         """Begin to acquire a lane, now that this process has caught up. Later calls do nothing."""
         if not self._is_caught_up:
@@ -350,6 +396,8 @@ class Lanes:
 
     def on_member_changed(self) -> None:
         """Check again whether a parked lane is available: its last acceptor may have returned."""
+        if self.writer.private_parts is not None and len(self._membership.claims()) > 1:
+            self.writer.private_parts = None
         if self._wants_lane and self._records:
             self._work.add("lanes")
 
@@ -398,6 +446,9 @@ class Lanes:
     def _available(self) -> list[str]:
         """Return the parked lanes whose acceptors are all running, most acceptors first."""
         parked = [lane for lane, record in self._records.items() if not record.owner]
+        if self._delay.is_active:
+            delayed = self._parked_alone()
+            parked = [lane for lane in parked if lane not in delayed]
         running = set(self._members_by_directory()) if parked else set()
         lanes = [lane for lane in parked if running.issuperset(self._records[lane].acceptors)]
         return sorted(lanes, key=lambda lane: (-len(self._records[lane].acceptors), lane))
@@ -464,6 +515,7 @@ class Lanes:
             recent: The directories of the absent members that are expected, or that left recently.
         """
         self._check_ownership()
+        self._reuse_lane_after_short_run()
         me, lanes = self._membership.me, [*self._owned]
         # The default lane is worth passing on only if this process is writing in it.
         if self.writer.lane == self.writer.last_used_lane == self._default_lane:
@@ -479,6 +531,20 @@ class Lanes:
         if record.owner or record.acceptors:
             for lane in lanes:
                 self._hand_off(lane, record)
+
+    def _reuse_lane_after_short_run(self) -> None:
+        """Keep a script that always exits during its `TakeoverDelay` from adding a lane per run.
+
+        The first such run parks a second lane. Later runs use the lane that a takeover chooses
+        last. The only acceptor needs no confirmation, because no other member receives the writes.
+        """
+        if self.writer.private_parts is None or not self.writer.last_used_lane:
+            return
+        lanes = self._parked_alone()
+        if len(lanes) > 1:
+            self.writer.lane = max(lanes)
+            self._owned[self.writer.lane] = None
+            self._move_private_parts()
 
     # Takeovers of parked lanes.
 

@@ -18,24 +18,28 @@ heirs could be spent twice. A member that runs from a clone of another member's 
 takes no rights (see `gossip/lifecycle/clone_detection.py`), and returns any rights it took before
 the clone was detected.
 
+A member with a data directory only lends its rights. The loan follows the rights from heir to heir,
+until `rights_return.py` gives them back.
+
 No index lists the counters in which a replica has rights. A process that becomes an heir therefore
-scans all values of the store, a slice per timer callback. From then on, the store adds each bounded
-counter that a merge changes to `queues.changed_rights`, so that the heir also takes the rights that
-arrive later.
+scans all values of the store, a slice per timer callback. The store also adds each bounded counter
+that a merge changes to `queues.changed_rights`, for the rights and loans that arrive later.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 
 from coterie.crdt import BoundedCounter, CrdtError, Store
 from coterie.crdt.core.expiry import MAX_TTL_SECONDS
 from coterie.crdt.core.keys import encode_component, encode_key
 from coterie.crdt.core.paths import leaf_type
-from coterie.gossip.member import Claim, State, replica_name
+from coterie.gossip.counters.rights_return import RightsReturn
+from coterie.gossip.identity import directory_id
+from coterie.gossip.member import Claim, State, has_disk, replica_name
 from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.rpc import Rpc
 from coterie.gossip.support.internal_maps import InternalMaps
 from coterie.gossip.timing import MILLISECOND, SECOND
 
@@ -47,6 +51,9 @@ SCAN_INTERVAL_NS = 10 * MILLISECOND
 MAX_BLOCKING_SCAN_VALUES = 4096
 """Maximum number of values to scan when the result is needed immediately."""
 
+OWNER_SUFFIX = " owner"
+"""Follows a replica in the key of the map entry that names the replica's data directory."""
+
 THIS_DIRECTORY = b""
 """Replaces the member key of an adopted replica that ran in this member's data directory."""
 
@@ -54,12 +61,20 @@ THIS_DIRECTORY = b""
 class CounterRights:
     """Hands off this member's rights, and takes the rights of the replicas it is heir to."""
 
-    def __init__(self, shared: PeerContext, store: Store, maps: InternalMaps) -> None:
+    def __init__(
+        self,
+        shared: PeerContext,
+        store: Store,
+        maps: InternalMaps,
+        rpc: Rpc,
+        when_saved: Callable[[Callable[[int], None], int], None],
+    ) -> None:
         self._membership = shared.membership
         self._timers = shared.timers.scope(CounterRights)
         self._work = shared.work
         self._horizon = shared.timing.horizon
         self._store = store
+        self._maps = maps
         self._map = maps.open("heirs", self._on_entry_changed, is_barrier=True)
         self._heirs: dict[str, str] = {}
         """The heir that each replica named when it left."""
@@ -80,8 +95,10 @@ class CounterRights:
         """
         self.has_handed_off = False
         """Whether this member is leaving, and takes no more rights."""
-        self._recipient = ""
-        """The replica that got this member's rights. It may be unlisted and have no writes."""
+        self.awaited_counters: set[bytes] = set()
+        """The prefixes of the counters in which rights are promised to an adopted replica."""
+        self.returns = RightsReturn(shared, rpc, self._revisit, when_saved)
+        store.queues.enable_changed_rights()
 
     @property
     def is_busy(self) -> bool:
@@ -121,8 +138,10 @@ class CounterRights:
             Whether the successor is now the heir of this replica.
         """
         recipient = successor or min(others, key=lambda other: other.name, default=None)
+        me = self._membership.me
+        owner = directory_id(me.key) if has_disk(me.extensions) else ""
         if recipient is not None:
-            self._transfer_all(recipient)
+            self._transfer_all(recipient, owner)
         self.has_handed_off = True
         self._scan = None
         self._store.queues.disable_changed_rights()
@@ -138,6 +157,9 @@ class CounterRights:
             if key == THIS_DIRECTORY and name not in self._heirs
         ]
         for replica in (self._store.replica, *earlier):
+            if owner:
+                # Earlier releases ignore a value that is not a string.
+                self._map.put_essential(replica + OWNER_SUFFIX, [owner], ttl)
             self._map.put_essential(replica, replica_name(successor.extensions), ttl)
         return True
 
@@ -146,23 +168,21 @@ class CounterRights:
         self._adopted = {}
         self._unlisted_prefixes = ()
         self._update_inherited()
-        self._transfer_all(original)
+        self._transfer_all(original, owner="")
 
-    def _transfer_all(self, recipient: Claim) -> None:
+    def _transfer_all(self, recipient: Claim, owner: str) -> None:
         """Give `recipient` this replica's rights in up to `MAX_BLOCKING_SCAN_VALUES` counters."""
         if not recipient.extensions or self._store.frozen:
             return
-        self._recipient = replica_name(recipient.extensions)
+        heir = replica_name(recipient.extensions)
         counters = (
             value for value in self._store.values_of_type(BoundedCounter) if value is not None
         )
         with self._store.unlimited():
             for counter in islice(counters, MAX_BLOCKING_SCAN_VALUES):
+                counter._keep_promises(counter.replica)
                 self._inherit(counter)
-                if counter.rights:
-                    # If the recipient's total would overflow, the rights stay with this replica.
-                    with suppress(CrdtError):
-                        counter.transfer(counter.rights, self._recipient)
+                counter._hand_over(counter.replica, heir, owner)
 
     # Inheriting rights.
 
@@ -178,7 +198,9 @@ class CounterRights:
             self._update_inherited()
 
     def on_member_changed(self, name: str) -> None:
-        """Stop being the heir of a member that was forced to leave, if it runs again."""
+        """Look for returned owners, and stop inheriting from a removed member that runs again."""
+        if self.returns.on_member_changed():
+            self._work.add("rights")
         claim = self._membership.get(name)
         if claim is not None and claim.state.running and claim.key in self._adopted.values():
             adopted = self._adopted.items()
@@ -192,7 +214,7 @@ class CounterRights:
         self._begin_scan()
 
     def _on_entry_changed(self, replica: str | bytes) -> None:
-        if isinstance(replica, str):
+        if isinstance(replica, str) and not replica.endswith(OWNER_SUFFIX):
             self._unread[replica] = None
             self._work.add("rights")
 
@@ -216,16 +238,17 @@ class CounterRights:
         inherited.discard(self._store.replica)
         has_grown = not inherited.issubset(self._inherited)
         self._inherited = inherited
-        if not inherited:
-            self._store.queues.disable_changed_rights()
-        elif has_grown:
+        if has_grown:
             self._begin_scan()
 
     def _begin_scan(self) -> None:
         if not self.has_handed_off:
-            self._store.queues.enable_changed_rights()
             self._scan = self._store.values_of_type(BoundedCounter)
             self._work.add("rights")
+
+    def _revisit(self, prefix: bytes) -> None:
+        self._store.queues.add_bounded_counter(prefix)
+        self._work.add("rights")
 
     def run_pending(self, now: int) -> None:
         """Process the map entries that have changed, and take any newly arrived rights."""
@@ -233,6 +256,7 @@ class CounterRights:
             self._read_heirs()
         if self.is_busy and "scan" not in self._timers:
             self._scan_slice(now)
+        self.returns.ask_owners(now)
 
     def _read_heirs(self) -> None:
         """Copy the changed map entries to `_heirs`, once this member has caught up with them.
@@ -267,24 +291,47 @@ class CounterRights:
             is_scanned = len(counters) < MAX_SCANNED_VALUES_PER_SLICE
             # Add the counters whose rights have changed since the scan began.
             while store.queues.changed_rights and len(counters) < 2 * MAX_SCANNED_VALUES_PER_SLICE:
-                prefix, _ = store.queues.changed_rights.popitem()
+                prefix, has_writes = store.queues.changed_rights.popitem()
+                # The rest of a partly dropped counter can show rights that do not exist.
+                if not has_writes and store.count(prefix):
+                    continue
                 kind = BoundedCounter.KIND, len(prefix)
                 counters.append(BoundedCounter.view_of(store, prefix, kind))
             with store.unlimited():
                 for counter in counters:
                     if counter is not None:
-                        previous = counter.rights
-                        self._inherit(counter)
-                        if self._membership.me.is_observer:
-                            self._pass_on(counter, counter.rights - previous)
+                        self._visit(counter, now)
+            self.returns.ask_owners(now)
             if is_scanned:
                 self._scan = None
                 self._unlisted_prefixes = ()
         if self.is_busy:
             self._timers.set("scan", now + SCAN_INTERVAL_NS, self._scan_slice)
 
+    def _visit(self, counter: BoundedCounter, now: int) -> None:
+        self.returns.complete_transfers(counter)
+        if self._inherited or self._unlisted_prefixes:
+            previous = counter.rights
+            self._inherit(counter)
+            if self._membership.me.is_observer:
+                self._pass_on(counter, counter.rights - previous)
+        if any(map(counter._promised_to, self._adopted)):
+            self.awaited_counters.add(counter._prefix)
+        else:
+            self.awaited_counters.discard(counter._prefix)
+        self.returns.visit(counter, now, is_leaving=self._maps.is_leaving)
+
     def _inherit(self, counter: BoundedCounter) -> None:
-        """Take the rights in `counter` of the inherited replicas, and of any unlisted replicas.
+        """Take the rights in `counter` of the replicas whose heir is this process."""
+        # Promises come first, because their recipients may be inherited too.
+        for replica in self._predecessors_in(counter):
+            counter._keep_promises(replica)
+        for replica in self._predecessors_in(counter):
+            if counter.rights_of(replica):
+                counter._hand_over(replica, counter.replica, self._owner_of(replica))
+
+    def _predecessors_in(self, counter: BoundedCounter) -> list[str]:
+        """Return the inherited and the unlisted replicas that may have rights in `counter`.
 
         Unlisted replicas are included only if the counter is under `_unlisted_prefixes`.
         """
@@ -294,17 +341,21 @@ class CounterRights:
         inherited = self._inherited
         if self._store.count(counter._prefix) < len(inherited):
             inherited = inherited.intersection(counter.replicas())
-        for replica in (*sorted(inherited), *exited):
-            counter.inherit(replica)
+        return [*sorted(inherited), *exited]
+
+    def _owner_of(self, replica: str) -> str:
+        """Return the data directory that `replica` named when it left, or ""."""
+        match self._map.get_including_expired(replica + OWNER_SUFFIX):
+            case [str(owner)]:
+                return owner
+        return ""
 
     def _pass_on(self, counter: BoundedCounter, amount: int) -> None:
         """Give a full member the rights that an operator's command has taken at this observer."""
         others = self._membership.full_others()
         if amount > 0 and others:
             recipient = min(others, key=lambda other: (other.state, other.name))
-            # If the recipient's total would overflow, the rights stay with this replica.
-            with suppress(CrdtError):
-                counter.transfer(amount, replica_name(recipient.extensions))
+            counter._hand_over(counter.replica, replica_name(recipient.extensions), limit=amount)
 
     # Queries.
 
@@ -313,7 +364,7 @@ class CounterRights:
         for index, counter in enumerate(self._store.values_of_type(BoundedCounter)):
             if index >= MAX_BLOCKING_SCAN_VALUES:
                 return True
-            if counter is not None and any(map(counter.rights_of, self._unlisted_in(counter))):
+            if counter is not None and any(map(counter._needs_heir, self._unlisted_in(counter))):
                 return True
         return False
 
@@ -324,7 +375,7 @@ class CounterRights:
         other = self._membership.get(name)
         if other is not None and other.state.running and other.extensions:
             return replica_name(other.extensions)
-        if name == self._recipient or name in self._listed() or self._store.context.last(name):
+        if name in self._listed() or self._store.context.last(name):
             # For backward compatibility, applications may also name a replica directly.
             return name
         raise CrdtError(f"cannot transfer rights: no running member is named {name!r}")

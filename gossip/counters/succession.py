@@ -30,7 +30,7 @@ class Succession:
 
     Args:
         is_needed: Returns whether this member has anything to hand off.
-        is_inheriting: Returns whether a lane is being transferred to this member.
+        is_inheriting: Returns whether a transfer of a lane or of rights must finish first.
     """
 
     def __init__(

@@ -99,7 +99,7 @@ def has_counter_rights(records: Mapping[bytes, bytes]) -> bool:
         return False
     replicas = Persistence(records).former_replicas()
     counters = load_store(records).values_of_type(BoundedCounter)
-    return any(c.rights_of(replica) for c in counters if c is not None for replica in replicas)
+    return any(c._needs_heir(replica) for c in counters if c is not None for replica in replicas)
 
 
 def key_ranges(

@@ -29,5 +29,7 @@ class RpcKind(IntEnum):
     """Asks the arbiter of a cache key to increment an entry."""
     QUOTA_RESERVATION = 12
     """Asks a member to agree that the caller resumes the saved quotas of an exact rate limit."""
+    RIGHTS_RETURN = 13
+    """Asks a member to confirm its data directory, before it gets that directory's rights back."""
     CLOSED_PORT = 14
     """Tells a member on the same host that a port of a join address is closed."""

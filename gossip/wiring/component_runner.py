@@ -8,6 +8,7 @@ evaluated once, and not for fifty intermediate member tables.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from ipaddress import ip_address
 
 from coterie.gossip.member import Address, Recipient
 from coterie.gossip.support.hooks import WorkName
@@ -72,6 +73,10 @@ class ComponentRunner:
         components.absences.start()
         # Readiness depends on the stored records of the counter lanes.
         components.maps.run_callbacks()
+        # No cluster can contact the first process of a local group that listens on loopback.
+        is_unreachable = alone and ip_address(components.membership.me.address.host).is_loopback
+        if has_fixed_port and not is_unreachable:
+            components.lanes.await_cluster(now)
         may_be_seed = has_fixed_port and components.persistence.is_first_run
         components.readiness_check.start(now, is_resolving=alone is False, may_be_seed=may_be_seed)
         components.work.add("quorum")

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from random import Random
 
-from coterie.crdt import HybridClock, Store
+from coterie.crdt import CausalContext, HybridClock, Store
 from coterie.gossip.caches.arbiter import CacheArbiter
 from coterie.gossip.caches.entries import CacheEntries
 from coterie.gossip.clock.clock_estimates import SavedClock
@@ -321,14 +321,17 @@ class Components:
             self.rpc,
             flush=self.replication.flush,
             when_saved=self.persistence.when_durable,
+            has_data_of=partial(
+                self.replication.stability.has_report_after, updates=CausalContext()
+            ),
         )
-        self.rights = CounterRights(shared, store, maps)
+        self.rights = CounterRights(shared, store, maps, self.rpc, self.persistence.when_durable)
         store.set_callbacks(replica_of=self.rights.replica_of)
         self.succession = Succession(
             shared,
             self.rpc,
             lambda: self.lanes.has_lane or self.rights.has_counters(),
-            lambda: self.lanes.is_busy,
+            lambda: self.lanes.is_busy or self.rights.returns.is_busy,
         )
 
     def _create_coordination(self, options: PeerOptions) -> None:
@@ -439,6 +442,7 @@ class Components:
         self.clone_detector = CloneDetector(shared, self.reconnect, self._hooks.on_clone_detected)
         self.rights_recovery = RightsRecovery(
             shared,
+            rpc=self.rpc,
             persistence=self.persistence,
             rights=self.rights,
             stability=self.replication.stability,

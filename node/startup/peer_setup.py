@@ -102,6 +102,7 @@ def create_peer(
             remedy="use another data_dir; the other members still have the data",
         ) from None
 
+    peer.components.rights_recovery.accepts_returns = not options.is_recovering
     peer.placement.is_recovering = shared_dir is not None and shared_dir.has_orphans
     return peer
 

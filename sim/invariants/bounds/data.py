@@ -113,6 +113,8 @@ def _counters(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "replicas with inherited rights", len(rights._inherited), scale.replicas
     yield "adopted replicas", len(rights._adopted), scale.replicas
     yield "heirs of replicas", len(rights._heirs), scale.replicas
+    yield "owners of borrowed rights", len(rights.returns._lent), scale.replicas
+    yield "offers to return rights", len(rights.returns._asking), scale.replicas
     yield "counter lane requests", len(lanes._requests), MAX_CACHED_RESPONSES
 
 

@@ -201,7 +201,7 @@ def test_moved_data_directory_is_not_mistaken_for_a_clone(crashed: bool) -> None
     net.run(1.1)
     assert (restarted.name, restarted.id) == ("3f2a", first.id)
     rights = {peer.name: seats(peer).rights for peer in net.peers.values()}
-    assert rights == {"n0": 0 if crashed else 10, "n2": 0, "3f2a": 10 if crashed else 0}
+    assert rights == {"n0": 0, "n2": 0, "3f2a": 10}
     net.run(20)
     assert clone_warnings(net) == net.conflicts == net.member_events("MemberFailed") == []
 

@@ -1,0 +1,200 @@
+"""Tests that a member that returns with its data directory gets its rights back, once."""
+
+from itertools import permutations
+
+import pytest
+
+from coterie.crdt import BoundedCounter, ORMap
+from coterie.gossip.counters import rights as rights_module
+from tests.gossip.counters.readings import seats
+from tests.gossip.virtual_network import VirtualNetwork, address_of
+
+SHARES = {"n0": 10, "n1": 20, "n2": 40}
+
+
+def start(net, name, *, has_disk=True):
+    recovered = dict(net.disks.get(name, {})) if has_disk else None
+    return net.peer(name, recovered=recovered, join=[address_of(seed) for seed in SHARES])
+
+
+def stop(net, *names):
+    peers = [net.peers[name] for name in names]
+    for peer in peers:
+        peer.leave(net.now)
+        net.perform_effects(peer)
+    net.until(lambda: all(peer.phase == "left" for peer in peers), 60)
+    for name in names:
+        net.kill(name)
+
+
+def shop(diskless=()):
+    net = VirtualNetwork()
+    for name in SHARES:
+        start(net, name, has_disk=name not in diskless)
+    net.run(3)
+    for name, share in SHARES.items():
+        seats(net.peers[name]).increment(share)
+    net.run(1)
+    return net
+
+
+def rights_after(net, seconds):
+    net.run(seconds)
+    return {name: seats(peer).rights for name, peer in net.peers.items()}
+
+
+def test_rolling_restarts_keep_the_shares_and_leave_no_loans():
+    net = shop()
+    for name in 3 * list(SHARES):
+        stop(net, name)
+        peer = start(net, name)
+        net.until(lambda peer=peer: peer.readiness.ready, 15)
+    assert rights_after(net, 2) == SHARES
+    assert not any(peer.components.rights.returns._lent for peer in net.peers.values())
+    assert len(seats(net.peers["n0"]).replicas()) <= 12
+
+
+@pytest.mark.parametrize("is_together", [False, True])
+@pytest.mark.parametrize("order", list(permutations(SHARES)), ids="-".join)
+def test_rights_return_after_the_whole_cluster_was_stopped(order, is_together):
+    net = shop()
+    for names in [SHARES] if is_together else [[name] for name in SHARES]:
+        stop(net, *names)
+    for name in order:
+        start(net, name)
+        net.run(12)
+    assert rights_after(net, 1) == SHARES
+
+
+@pytest.mark.parametrize("diskless", [(), ("n1", "n2")])
+@pytest.mark.parametrize(("spent", "returned"), [(20, 10), (26, 4), (30, 0)])
+def test_only_unspent_rights_return_through_a_chain_of_heirs(spent, returned, diskless):
+    net = shop(diskless)
+    stop(net, "n0")
+    seats(net.peers["n1"]).decrement(spent)
+    seats(net.peers["n1"]).increment(100)
+    stop(net, "n1")
+    start(net, "n0")
+    assert rights_after(net, 12) == {"n0": returned, "n2": 170 - spent - returned}
+
+
+def test_explicit_transfer_to_the_heir_does_not_return():
+    net = shop()
+    seats(net.peers["n0"]).transfer(3, "n1")
+    stop(net, "n0")
+    start(net, "n0")
+    assert rights_after(net, 2) == {"n0": 7, "n1": 23, "n2": 40}
+
+
+def test_rights_that_the_heir_takes_by_itself_return(monkeypatch):
+    monkeypatch.setattr(rights_module, "MAX_BLOCKING_SCAN_VALUES", 0)
+    net = shop()
+    stop(net, "n0")
+    assert rights_after(net, 1) == {"n1": 30, "n2": 40}
+    start(net, "n0")
+    assert rights_after(net, 2) == SHARES
+
+
+def test_rights_of_a_nested_counter_return():
+    def tea(name):
+        return net.peers[name].open_value("stock", ORMap).bounded("tea")
+
+    net = shop()
+    tea("n0").increment(5)
+    for _ in range(2):
+        stop(net, "n0")
+        start(net, "n0")
+        net.run(2)
+        assert tea("n0").rights == 5
+
+
+def stall_return(net):
+    """Restart n0 while its heir gets no commit confirmed. Return the heir's earlier disk."""
+    stop(net, "n0")
+    net.run(1)
+    before = dict(net.disks["n1"])
+    net.peers["n1"].components.rights.returns._when_saved = lambda *_: None
+    start(net, "n0")
+    assert rights_after(net, 2) == {"n0": 0, "n1": 20, "n2": 40}
+    return before
+
+
+@pytest.mark.parametrize("lost", ["promise", "transfer", "nothing"])
+def test_crash_of_the_heir_during_a_return_duplicates_no_rights(lost):
+    net = shop()
+    before = stall_return(net)
+    disk = before if lost == "promise" else dict(net.disks["n1"])
+    if lost == "transfer":
+        heir = net.peers["n1"]
+        heir.components.rights.returns._on_committed(seats(heir)._prefix, net.now)
+        assert rights_after(net, 2) == SHARES
+    net.kill("n1")
+    net.disks["n1"] = disk
+    net.cut(["n1"], ["n0", "n2"])
+    start(net, "n1")
+    assert rights_after(net, 12)["n1"] == (30 if lost == "promise" else 20)
+    net.heal()
+    assert rights_after(net, 30) == SHARES
+
+
+def test_promised_rights_reach_the_next_process_of_their_owner():
+    net = shop()
+    stall_return(net)
+    start(net, "n0")
+    net.run(5)
+    stop(net, "n0")
+    start(net, "n0")
+    net.run(5)
+    start(net, "n1")
+    assert rights_after(net, 5) == SHARES
+
+
+def test_old_snapshot_gets_no_rights_a_second_time():
+    net = shop()
+    stop(net, "n0")
+    snapshot = dict(net.disks["n0"])
+    start(net, "n0")
+    net.run(2)
+    seats(net.peers["n0"]).decrement(6)
+    stop(net, "n0")
+    net.disks["n0"] = snapshot
+    start(net, "n0")
+    assert rights_after(net, 2) == SHARES | {"n0": 4}
+
+
+@pytest.mark.parametrize("delay", [0.001, 2])
+def test_clone_gets_no_rights(delay):
+    net = shop()
+    stop(net, "n0")
+    net.disks["n3"] = dict(net.disks["n0"])
+    start(net, "n0")
+    net.run(delay)
+    start(net, "n3")
+    for _ in range(1000):
+        assert rights_after(net, 0.01)["n3"] == 0
+    assert rights_after(net, 1) == SHARES | {"n3": 0}
+
+
+def test_loan_ends_with_its_counter():
+    net = shop()
+    stop(net, "n0")
+    heir = net.peers["n1"]
+    heir.store.drop("seats")
+    net.run(1)
+    assert not heir.components.rights.returns._lent
+    seats(heir).increment(50)
+    start(net, "n0")
+    assert rights_after(net, 2) == {"n0": 0, "n1": 50, "n2": 0}
+
+
+def test_only_the_winner_of_concurrent_heirs_holds_the_loan():
+    leaver = BoundedCounter("a")
+    leaver.increment(5)
+    leaver._hand_over("a", "b", "directory")
+    first = leaver.fork("c")
+    second = leaver.fork("d")
+    first.inherit("b")
+    second.inherit("b")
+    first.merge(second)
+    for heir in "cd":
+        assert sum(debt for _, debt in first._debts(heir)) == first.rights_of(heir)
