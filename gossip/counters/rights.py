@@ -137,7 +137,11 @@ class CounterRights:
         Returns:
             Whether the successor is now the heir of this replica.
         """
-        recipient = successor or min(others, key=lambda other: other.name, default=None)
+        # A member that has named an heir is exiting, and that heir may be this member.
+        staying = [
+            other for other in others if not self._map.versions(replica_name(other.extensions))
+        ]
+        recipient = successor or min(staying, key=lambda other: other.name, default=None)
         me = self._membership.me
         owner = directory_id(me.key) if has_disk(me.extensions) else ""
         if recipient is not None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from coterie.gossip.member import ALIVE, Claim, has_disk
+from coterie.gossip.member import ALIVE, Claim, has_disk, replica_name
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.rpc import Responder, Rpc
 from coterie.gossip.timing import MILLISECOND
@@ -80,7 +80,16 @@ class Succession:
         return False
 
     def stop(self) -> None:
-        """End the search."""
+        """End the search, and discard a successor that has restarted since it accepted."""
+        successor = self.successor
+        listed = self._membership.get(successor.name) if successor else None
+        # The new process may already have stopped waiting for transfers to its predecessor.
+        if (
+            successor
+            and listed
+            and replica_name(listed.extensions) != replica_name(successor.extensions)
+        ):
+            self.successor = None
         self._on_progress = None
         self._deadline = 0
         self._timers.stop("poll")

@@ -4,7 +4,7 @@ from itertools import permutations
 
 import pytest
 
-from coterie.crdt import BoundedCounter, ORMap
+from coterie.crdt import BoundedCounter
 from coterie.gossip.counters import rights as rights_module
 from tests.gossip.counters.readings import seats
 from tests.gossip.virtual_network import VirtualNetwork, address_of
@@ -95,17 +95,23 @@ def test_rights_that_the_heir_takes_by_itself_return(monkeypatch):
     assert rights_after(net, 2) == SHARES
 
 
-def test_rights_of_a_nested_counter_return():
-    def tea(name):
-        return net.peers[name].open_value("stock", ORMap).bounded("tea")
-
+def test_successor_that_has_restarted_is_not_named_as_the_heir():
     net = shop()
-    tea("n0").increment(5)
+    leaver = net.peers["n0"].components
+    leaver.succession.successor = leaver.membership.get("n1")
     for _ in range(2):
-        stop(net, "n0")
-        start(net, "n0")
-        net.run(2)
-        assert tea("n0").rights == 5
+        start(net, "n1")
+        net.run(5)
+    stop(net, "n0")
+    assert rights_after(net, 1) == {"n1": 30, "n2": 40}
+
+
+def test_rights_are_not_handed_to_a_member_that_has_named_an_heir():
+    net = shop()
+    exiting = net.peers["n0"].components.membership.me
+    stop(net, "n0")
+    net.peers["n1"].components.rights.hand_off(None, [exiting], [])
+    assert seats(net.peers["n1"]).rights == 30
 
 
 def stall_return(net):
