@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
@@ -35,6 +36,8 @@ BUSY_RATE, QUIET_RATE = 10.0, 1.0
 
 READY_POLL_SECONDS = 0.02
 
+Request = Callable[[Process], Awaitable[None]]
+
 
 @dataclass
 class Partition:
@@ -62,8 +65,10 @@ class Clients:
         self._requests = [self._write, self._write_and_sync]
         self._requests += [self.shards.request, self.shards.read] * self._setup.uses_shards
         self.leases, self._batches = Leases(*shared), Batches(*shared)
+        self.quotas = Quotas(*shared)
+        self.increments = Increments(*shared)
         if self._setup.uses_counters:
-            self._replicated += self.leases, Quotas(*shared)
+            self._replicated += self.leases, self.quotas
             self._requests.append(self.leases.write_after_deadline)
         self.limits = ExactLimits(*shared)
         self._requests += [self.limits.request] * self._setup.uses_exact_limits
@@ -72,8 +77,8 @@ class Clients:
         if random.random() < 0.5:
             self._requests.append(self._batches.request)
         elif self._setup.uses_shards:
-            self._sharded.append(increments := Increments(*shared))
-            self._requests.append(increments.request)
+            self._sharded.append(self.increments)
+            self._requests.append(self.increments.request)
         self._maintenance = random.choice(
             [None, self.erasures.erase_latest, self.erasures.erase_latest, self.restores.request]
         )
@@ -81,6 +86,7 @@ class Clients:
         self._requests += [self._maintain] * bool(self._maintenance)
         self._due_at_readiness: dict[Process, list[Write]] = {}
         self._due_at_exit: dict[Process, list[Write]] = {}
+        self._focus: list[Request] = []
         self._active_requests = 0
         self._is_idle = True
         self.partition: Partition | None = None
@@ -98,6 +104,11 @@ class Clients:
         """Serve requests, including a few erasures, restores and floods, which are expensive."""
         self._is_idle, self._maintenance_budget = False, 2
         self._flood_budget = self._random.choice([0, 2])
+
+    def focus_on(self, requests: list[Request]) -> None:
+        """Serve only `requests` from now on, at the rate of all the usual requests together."""
+        self._focus = requests
+        self.resume()
 
     async def drain(self) -> None:
         """Start no more requests, and wait for those in progress."""
@@ -186,7 +197,7 @@ class Clients:
             if not self._is_idle:
                 self._active_requests += 1
                 try:
-                    await request(process)
+                    await (self._random.choice(self._focus) if self._focus else request)(process)
                 finally:
                     self._active_requests -= 1
 

@@ -1,4 +1,4 @@
-"""Runs one seeded history: a setup, a series of operations under client traffic, and an erasure."""
+"""Runs one seeded history in the simulator: random operations under traffic, or a scenario."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import logging
 import time
 import traceback
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -21,8 +21,11 @@ from coterie.node.errors import leaf_exceptions
 from coterie.sim.app import run
 from coterie.sim.app.pauses import current_process
 from coterie.sim.app.runner import current_run
+from tests.deployments import ledger
 from tests.deployments.clients import Clients
 from tests.deployments.operations import Operator
+from tests.deployments.scenarios.base import draw_cheap_setup
+from tests.deployments.scenarios.catalog import SCENARIOS
 from tests.deployments.setups import Setup
 from tests.deployments.simulated_fleet import SimulatedFleet
 from tests.deployments.thresholds import draw_thresholds
@@ -32,6 +35,8 @@ OPERATIONS_PER_HISTORY = (1, 1, 2)
 
 FULL_SIZE_EVERY = 10
 """One history in this many has more members, and the product's own thresholds."""
+
+Play = Callable[[Timeline, Clients], Awaitable[None]]
 
 
 @dataclass
@@ -46,6 +51,7 @@ class History:
     log: list[str] = field(default_factory=list)
     failure: str = ""
     cpu_seconds: float = 0.0
+    scenario: str | None = None
 
     def __str__(self) -> str:
         steps = "\n".join([line for line in self.log if STEP_MARK in line][-12:])
@@ -58,20 +64,48 @@ def run_history(seed: int, operations: Sequence[str] = (), **setup: object) -> H
     random = Random(f"deployment {seed}")
     drawn = Setup.draw(random, is_small=seed % FULL_SIZE_EVERY != FULL_SIZE_EVERY - 1)
     history = History(seed, replace(drawn, **setup))
+
+    async def play(timeline: Timeline, clients: Clients) -> None:
+        operator = Operator(timeline, clients, random)
+        await operator.start_cluster()
+        for name in operations or [None] * random.choice(OPERATIONS_PER_HISTORY):
+            history.operations.append(name or operator.draw(operator.available()))
+            await operator.perform(history.operations[-1])
+        await operator.finish()
+
+    _simulate(history, play, {})
+    return history
+
+
+def run_scenario(name: str, seed: int) -> History:
+    """Run the scenario `name`. Consecutive seeds take its variants in turn."""
+    scenario = SCENARIOS[name]
+    random = Random(f"{name} {seed}")
+    variant = scenario.VARIANTS[seed % len(scenario.VARIANTS)]
+    setup = scenario.adjust_setup(draw_cheap_setup(random), variant, random)
+    history = History(seed, setup, [name, variant], scenario=name)
+
+    async def play(timeline: Timeline, clients: Clients) -> None:
+        await scenario(timeline, clients, random).run(variant)
+
+    with patch.object(ledger, "EXPIRY_TOLERANCE_SECONDS", scenario.EXPIRY_TOLERANCE_SECONDS):
+        _simulate(history, play, scenario.draw_thresholds(random))
+    return history
+
+
+def _simulate(history: History, play: Play, thresholds: dict[str, int]) -> None:
+    """Run `play` on simulated hosts, and record the outcome in `history`."""
     started = time.process_time()
-    with _capture_log(history), _patch_product(history), TemporaryDirectory() as directory:
+    with _capture_log(history), _patch_product(history, thresholds), TemporaryDirectory() as path:
         try:
-            run(_main, history, random, operations, Path(directory), seed=seed)
+            run(_main, history, play, Path(path), seed=history.seed)
         except Exception as error:  # noqa: BLE001  # a crash of a node is a finding too
             history.failure = history.failure or _with_origin(next(iter(leaf_exceptions(error))))
     gc.collect()
     history.cpu_seconds = time.process_time() - started
-    return history
 
 
-async def _main(
-    history: History, random: Random, operations: Sequence[str], directory: Path
-) -> None:
+async def _main(history: History, play: Play, directory: Path) -> None:
     # Nothing reads the hash of the task steps.
     trio.lowlevel.remove_instrument(current_run())
     async with trio.open_nursery() as nursery:
@@ -79,13 +113,8 @@ async def _main(
         timeline = Timeline(fleet, history.log.append)
         history.counts = timeline.counts
         clients = Clients(timeline, Random(f"clients {history.seed}"), directory)
-        operator = Operator(timeline, clients, random)
         try:
-            await operator.start_cluster()
-            for name in operations or [None] * random.choice(OPERATIONS_PER_HISTORY):
-                history.operations.append(name or operator.draw(operator.available()))
-                await operator.perform(history.operations[-1])
-            await operator.finish()
+            await play(timeline, clients)
         finally:
             history.failure = history.failure or timeline.violation
             history.counts["virtual seconds"] = round(trio.current_time())
@@ -94,14 +123,14 @@ async def _main(
 
 
 @contextmanager
-def _patch_product(history: History) -> Iterator[None]:
+def _patch_product(history: History, extra_thresholds: dict[str, int]) -> Iterator[None]:
     """Remove the threads and the entropy of backups and caches, and set the thresholds."""
 
     async def run_inline(function, *arguments, **_):
         await trio.lowlevel.checkpoint()
         return function(*arguments)
 
-    thresholds = draw_thresholds(Random(f"thresholds {history.seed}"))
+    thresholds = draw_thresholds(Random(f"thresholds {history.seed}")) | extra_thresholds
     replacements = {
         "node.concurrency.worker_threads.run_in_thread": run_inline,
         "node.caches.replicated_cache.token_bytes": Random(history.seed).randbytes,

@@ -61,10 +61,10 @@ class Operator:
     def __init__(self, timeline: Timeline, clients: Clients, random: Random) -> None:
         self._timeline, self._clients, self._random = timeline, clients, random
         self._setup, self._fleet = timeline.setup, timeline.fleet
-        self._orchestrator = Orchestrator(timeline, clients)
-        self._injector = Injector(timeline, self._orchestrator, random)
-        self._recovery = Recovery(timeline, clients)
-        self._start, self._stop = self._orchestrator.start, self._orchestrator.stop_hosts
+        self.orchestrator = Orchestrator(timeline, clients)
+        self.injector = Injector(timeline, self.orchestrator, random)
+        self.recovery = Recovery(timeline, clients)
+        self._start, self._stop = self.orchestrator.start, self.orchestrator.stop_hosts
         self._has_had_fault = False
 
     def available(self) -> list[str]:
@@ -105,9 +105,9 @@ class Operator:
     async def start_cluster(self) -> None:
         """Start all hosts at once, and write the first data."""
         await self._start(*range(self._setup.hosts))
-        await self._recovery.wait_for_membership()
+        await self.recovery.wait_for_membership()
         await self._clients.fill(self._fleet.running[0])
-        await self._recovery.wait_for_replication()
+        await self.recovery.wait_for_replication()
 
     async def perform(self, operation: str) -> None:
         """Perform `operation`, and return once all processes are ready."""
@@ -115,20 +115,20 @@ class Operator:
         faults = [each for each in additions if each != "observer"]
         if faults or name in ACCIDENTS:
             if self._has_had_fault:
-                await self._recovery.recover()
+                await self.recovery.recover()
             self._has_had_fault = True
         self._clients.resume()
         self._timeline.record_step(operation)
         observer = None
         if "observer" in additions:
-            observer = self._orchestrator.spawn(self._fleet.new_host(), 0, observer=True)
+            observer = self.orchestrator.spawn(self._fleet.new_host(), 0, observer=True)
         await trio.sleep(self._random.choice([0, 0.3, 1]))
         async with trio.open_nursery() as nursery:
             countdown = trio.CancelScope()
             for fault in faults:
-                nursery.start_soon(self._injector.inject, fault, countdown)
+                nursery.start_soon(self.injector.inject, fault, countdown)
             await getattr(self, name)()
-            await self._orchestrator.wait_until_ready()
+            await self.orchestrator.wait_until_ready()
             countdown.cancel()
         if observer in self._fleet.alive:
             await self._end_observer(observer)
@@ -139,7 +139,7 @@ class Operator:
         if observer.node.shards().held or observer.node.mine(range(100)):
             self._timeline.fail(f"the observer {observer} has taken work")
         if self._random.random() < 0.7:
-            await self._orchestrator.stop([observer])
+            await self.orchestrator.stop([observer])
         else:
             self._timeline.record_step(f"the observer {observer} vanishes")
             self._fleet.isolate([observer.host])
@@ -149,15 +149,15 @@ class Operator:
     async def finish(self) -> None:
         """Let the cluster recover, check all data, and make the checks that change the data."""
         await trio.sleep(1)
-        await self._recovery.recover()
-        await self._recovery.check_agreement()
+        await self.recovery.recover()
+        await self.recovery.check_agreement()
         if self._setup.is_small:
             await self._clients.restores.undo_damage(self._random.choice(self._fleet.running))
         await self._clients.erasures.erase_oldest(self._random.choice(self._fleet.running))
         if self._setup.uses_exact_limits:
             await self._clients.limits.exhaust()
         if self._setup.is_small:
-            await self._recovery.wait_until_freed()
+            await self.recovery.wait_until_freed()
         await self._clients.check_all(self._random.choice(self._fleet.running))
 
     # Planned operations.
@@ -176,7 +176,7 @@ class Operator:
                 if host in self._setup.seed_hosts:
                     await self._stop(host)
                     await self._start(host)
-                    await self._orchestrator.wait_until_ready()
+                    await self.orchestrator.wait_until_ready()
                 else:
                     await self._start(self._fleet.new_host())
                     await nursery.start(self._stop, host)
@@ -195,7 +195,7 @@ class Operator:
     async def recycle_workers(self) -> None:
         """Restart a few processes on their hosts, as `max_requests` does."""
         for _ in range(4):
-            await self._orchestrator.wait_until_ready()
+            await self.orchestrator.wait_until_ready()
             await self._recycle(self._random.choice(self._fleet.running))
             await trio.sleep(self._random.choice([0, 1]))
 
@@ -226,7 +226,7 @@ class Operator:
         await self._shut_down([[host] for host in self._shuffled(self._fleet.hosts())])
 
     async def _shut_down(self, groups: list[list[int]]) -> None:
-        hosts, orchestrator = self._fleet.hosts(), self._orchestrator
+        hosts, orchestrator = self._fleet.hosts(), self.orchestrator
         with self._timeline.fault("shutdown", is_split=True):
             orchestrator.is_shutting_down = True
             for group in groups:
@@ -241,18 +241,18 @@ class Operator:
     async def kill_one_by_one(self) -> None:
         """Make a rolling restart of an application that does not handle `SIGTERM`."""
         for host in self._shuffled(self._fleet.hosts())[:3]:
-            await self._injector.crash(self._fleet.on(host))
+            await self.injector.crash(self._fleet.on(host))
 
     async def crash_loop(self) -> None:
         """Kill one process repeatedly, so that it loads what it has compacted at earlier starts."""
         host = self._random.choice(self._fleet.hosts())
         for _ in range(3):
-            await self._injector.crash(self._fleet.on(host)[-1:])
+            await self.injector.crash(self._fleet.on(host)[-1:])
             await trio.sleep(self._random.choice([0.3, 1]))
 
     async def partition(self) -> None:
         """Split the hosts in two, and restart a process meanwhile."""
-        hosts, orchestrator = self._shuffled(self._fleet.hosts()), self._orchestrator
+        hosts, orchestrator = self._shuffled(self._fleet.hosts()), self.orchestrator
         side = {*hosts[: self._random.randint(1, len(hosts) // 2)]}
         with self._timeline.fault(f"partition of the hosts {side}", is_split=True):
             heal = self._fleet.isolate(side)
@@ -288,7 +288,7 @@ class Operator:
     async def long_absence(self) -> None:
         """Cut off a host that renews data, while another host deletes it and floods the log."""
         if self._timeline.lost_disks:
-            await self._recovery.declare_disks_gone()
+            await self.recovery.declare_disks_gone()
         clients, absent = self._clients, self._random.choice(self._fleet.running)
         writer = self._random.choice([p for p in self._fleet.running if p.host != absent.host])
         keys = [f"login {current_time()} {number}" for number in range(4)]
@@ -343,7 +343,7 @@ class Operator:
 
     async def lose_larger_host(self) -> None:
         """Lose the larger of two hosts for a long time, and restart the survivors together."""
-        fleet, orchestrator = self._fleet, self._orchestrator
+        fleet, orchestrator = self._fleet, self.orchestrator
         host = max(self._shuffled(fleet.hosts()), key=lambda each: len(fleet.on(each)))
         with self._timeline.fault(f"loss of the host {host}", is_split=True):
             heal = fleet.isolate([host])
@@ -357,29 +357,29 @@ class Operator:
         """Stop all processes but one, and recycle that one as if it were the only worker."""
         hosts = self._fleet.hosts()
         with self._timeline.fault("shutdown of all processes but one", is_split=True):
-            await self._orchestrator.stop(self._shuffled(self._fleet.running)[1:])
+            await self.orchestrator.stop(self._shuffled(self._fleet.running)[1:])
             await self._restart_until_freed(self._restart_survivors)
             await self._start_staggered(hosts)
 
     async def _restart_survivors(self) -> None:
         if self._setup.is_durable:
-            await self._orchestrator.restart(self._fleet.running)
+            await self.orchestrator.restart(self._fleet.running)
 
     async def restart_from_old_copy(self) -> None:
         """Restart a process, and then again from the data directory of its first restart."""
         old = self._random.choice(self._fleet.running)
-        await self._orchestrator.stop([old])
+        await self.orchestrator.stop([old])
         put_back = self._fleet.copy_disk(old.host, old.worker)
-        new = self._orchestrator.spawn(old.host, old.worker)
-        await self._orchestrator.wait_until_ready()
+        new = self.orchestrator.spawn(old.host, old.worker)
+        await self.orchestrator.wait_until_ready()
         await trio.sleep(1)
         with self._timeline.fault(f"restart of {old} from an old copy", is_split=False):
-            await self._orchestrator.stop([new])
+            await self.orchestrator.stop([new])
             put_back()
             self._timeline.lost_disks.add(old.name)
             self._clients.shards.excuse_losses()
             await self._start(old.host)
-            await self._orchestrator.wait_until_ready()
+            await self.orchestrator.wait_until_ready()
 
     async def restore_lost_member(self) -> None:
         """Lose a member, reset its counters in stages, and restore its last, unsent increments.
@@ -390,14 +390,14 @@ class Operator:
         counters = [values.create(Counter) for _ in range(3)]
         for counter in counters * 2:
             values.change(victim, counter, "add")
-        await self._recovery.recover()
+        await self.recovery.recover()
         heal = self._fleet.isolate([victim.host])
         for counter in counters:
             values.change(victim, counter, "add")
         path = await self._clients.restores.back_up(victim, sharded=False)
         heal()
-        await self._injector.crash([victim], "lost_disk")
-        await self._recovery.declare_disks_gone()
+        await self.injector.crash([victim], "lost_disk")
+        await self.recovery.declare_disks_gone()
         for counter in counters:
             process = self._random.choice(self._fleet.running)
             values.change(process, counter, self._random.choice(["remove", "drop"]))
@@ -408,8 +408,8 @@ class Operator:
         """Lose all members and disks just after a backup, and restore it into a new cluster."""
         await self.recycle_workers()
         for observer in [each for each in self._fleet.alive if each.is_observer]:
-            await self._orchestrator.stop([observer])
-        await self._recovery.recover()
+            await self.orchestrator.stop([observer])
+        await self.recovery.recover()
         fleet, hosts = self._fleet, self._fleet.hosts()
         path = await self._clients.restores.back_up(self._random.choice(fleet.running))
         with self._timeline.fault("loss of the cluster", is_split=True):
@@ -418,9 +418,9 @@ class Operator:
                 await process.exited.wait()
                 fleet.destroy_disk(process.host, process.worker)
             await self._start(*hosts)
-            await self._recovery.wait_for_membership()
+            await self.recovery.wait_for_membership()
             await self._random.choice(fleet.running).node.restore(path, take_rights=True)
-        await self._recovery.recover()
+        await self.recovery.recover()
         has_rights = partial(self._clients.values.has_exact_rights, are_recovered=True)
         await self._timeline.wait_until(has_rights, "the restore has taken all rights")
         self._clients.resume()
@@ -431,7 +431,7 @@ class Operator:
         hosts = self._fleet.hosts()
         with self._timeline.fault(f"power failure, destroying {[*lost_disks]}", is_split=True):
             uncommitted_since = current_time() - COMMIT_DELAY_SECONDS - 2 * SLOW_COMMIT_SECONDS
-            await self._orchestrator.kill(self._fleet.running, lost_disks)
+            await self.orchestrator.kill(self._fleet.running, lost_disks)
             if lost_disks:
                 self._clients.ledger.excuse_losses(1, uncommitted_since)
             await self._start_staggered(hosts)
@@ -443,10 +443,10 @@ class Operator:
     # Steps.
 
     async def _recycle(self, process: Process) -> None:
-        await self._orchestrator.wait_until_ready()
+        await self.orchestrator.wait_until_ready()
         # A fault may have killed the process meanwhile.
         if process in self._fleet.running:
-            await self._orchestrator.stop([process])
+            await self.orchestrator.stop([process])
             await self._start(process.host)
 
     async def _restart_until_freed(self, restart: Callable[[], Awaitable[None]]) -> None:
@@ -461,14 +461,14 @@ class Operator:
             self._clients.maps.write_short_lived(process, ttl)
         before = current_time() + ttl + EXPIRY_TOLERANCE_SECONDS
         await restart()
-        await self._orchestrator.wait_until_ready()
+        await self.orchestrator.wait_until_ready()
         await trio.sleep(FREEING_SECONDS)
         # A new fault can delay any removal. Names also wait for absent members, and shards for
         # their transfers (A15).
         if any(fault.ended >= before for fault in timeline.faults[earlier_faults:]):
             return
         kinds = {"with_names": not timeline.faults, "with_shards": not self._setup.is_large}
-        find = partial(self._recovery.find_expired_data, before, **kinds)
+        find = partial(self.recovery.find_expired_data, before, **kinds)
         if not self._setup.is_durable and not find(with_shards=False):
             # No process was restarted, so the shards wait for the periodic scans (A15).
             with trio.move_on_after(MAX_FREEING_SECONDS):
@@ -481,7 +481,7 @@ class Operator:
         for host in self._shuffled(hosts):
             await self._start(host)
             await self._downtime()
-        await self._orchestrator.wait_until_ready()
+        await self.orchestrator.wait_until_ready()
 
     def _replacement(self, host: int) -> int:
         """Return the host on which the processes of `host` start again."""

@@ -173,15 +173,23 @@ class SimulatedFleet(Fleet):
                 network.set_link(slot.index, other.slot.index, slow)
                 network.set_link(other.slot.index, slot.index, slow)
 
-    def cut(self, hosts: set[int], others: set[int]) -> Callable[[], object]:
+    def cut(
+        self, hosts: set[int], others: set[int], *, refuses: bool = False, is_one_way: bool = False
+    ) -> Callable[[], object]:
+        """Block the datagrams from `hosts` to `others`, and back unless `is_one_way`.
+
+        With `refuses`, the senders are told that the ports are closed, as by a firewall.
+        """
         network, workers_on = self._wire.network, self.setup.workers_on
         inside, outside = (
             frozenset(self._slot(host, each).index for host in side for each in workers_on(host))
             for side in (hosts, others)
         )
         name = f"cut {next(self._cut_numbers)}"
-        blocked = dict.fromkeys(sorted(inside), outside) | dict.fromkeys(sorted(outside), inside)
-        network.cut(name, blocked, now(), 0, refuses=False)
+        blocked = dict.fromkeys(sorted(inside), outside)
+        if not is_one_way:
+            blocked |= dict.fromkeys(sorted(outside), inside)
+        network.cut(name, blocked, now(), 0, refuses=refuses)
         return lambda: network.cuts.pop(name)
 
 

@@ -77,7 +77,7 @@ class Leases(Workload):
         if not active or self._random.random() < 0.25:
             self.create(process)
         for lease in self._sample(active, 2):
-            self._change_if_known(process, lease, *self._draw_change())
+            self.change(process, lease)
 
     def create(self, process: Process, ttl: float | None = None) -> str:
         """Create a lease with a deadline, and return its name."""
@@ -90,6 +90,10 @@ class Leases(Workload):
         """Extend the deadline of `lease`, or add an item if `process` has missed its expiry."""
         self._change_if_known(process, lease, "expire", 3000)
 
+    def change(self, process: Process, lease: str) -> None:
+        """Make a random change to `lease`, if P7 allows one."""
+        self._change_if_known(process, lease, *self._draw_change())
+
     async def write_after_deadline(self, process: Process) -> None:
         """Use the name that expires next again, before the members have agreed on its expiry."""
         now = current_time()
@@ -99,7 +103,7 @@ class Leases(Workload):
             time, lease = min(upcoming)
             await trio.sleep_until(time + self._random.choice([0.001, 0.01, 0.1]))
             await trio.lowlevel.checkpoint_if_cancelled()
-            self._change_if_known(process, lease, *self._draw_change())
+            self.change(process, lease)
 
     def _draw_change(self) -> tuple[str, float | None]:
         action = self._random.choice(["add", "add", "expire", "expire", "drop", "empty"])

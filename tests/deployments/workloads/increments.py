@@ -43,7 +43,8 @@ class Increments(Workload):
         self._next_increment = trio.Event()
 
     async def fill(self, process: Process) -> None:
-        for key in map(str, range(KEYS)):
+        """Add unused entries."""
+        for key in [self._unique("total") for _ in range(KEYS)]:
             await process.node.sharded(NAME).put(key, 0, timeout=self._timeout)
             self._increments[key] = []
 

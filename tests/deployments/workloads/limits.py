@@ -71,13 +71,17 @@ class ExactLimits(Workload):
     async def check_all(self, process: Process) -> None:
         """Do nothing, because only a hit shows how much quota is left."""
 
-    async def exhaust(self) -> None:
-        """Spend all daily quota, and check that no quota has been duplicated or lost."""
-        fleet, daily = self._timeline.fleet, self._daily
+    async def spend_all(self) -> None:
+        """Spend all daily quota that the members can reach, and check that none is duplicated."""
         for key in dict.fromkeys([SPARE_KEY, *self._attempts]):
-            for process in fleet.running:
-                while await self._hit(process, daily, key):
+            for process in self._timeline.fleet.running:
+                while await self._hit(process, self._daily, key):
                     self._attempts[key] += 1
+
+    async def exhaust(self) -> None:
+        """Spend all daily quota, and check that no quota has been lost either."""
+        await self.spend_all()
+        daily = self._daily
         if self._setup.is_durable and not self._timeline.has_lost_state():
             self._timeline.counts["checked quotas"] += 1
             if (hits := self._attempts[SPARE_KEY]) < daily.rate:

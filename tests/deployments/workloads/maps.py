@@ -89,7 +89,21 @@ class Maps(Workload):
                 self._fail(f"{process} has started without the data, and `setdefault` replaced it")
 
     async def check_all(self, process: Process) -> None:
+        # In a real process, an entry can expire between two reads.
+        if self._timeline.fleet.is_simulated:
+            self._check_listing(process)
         self._check(process, [*self._writes])
+
+    def _check_listing(self, process: Process) -> None:
+        """Check that the length and the keys of the map agree with the reads of single keys."""
+        table = process.node.map("plain")
+        length = len(table)
+        listed = set(table)
+        present = {key for key in listed.union(self._writes) if key in table}
+        if listed != present or length != len(present):
+            self._fail(
+                f"{process} has {len(present)} keys, but counts {length} and lists {len(listed)}"
+            )
 
     def _check(self, process: Process, keys: list[str]) -> None:
         is_known, began = self._ledger.knowledge_of(process), current_time()

@@ -95,7 +95,7 @@ class Shards(Workload):
     async def read(self, process: Process) -> None:
         """Read the latest writes, which a replica is most likely to have missed, and a few more."""
         if self._random.random() < 0.02 and self._setup.is_small and not self._setup.is_large:
-            await self._check(process, _list_all, [*self._writes])
+            await self.check_listing(process)
         elif self._recent_keys and self._random.random() < 0.5:
             await self._check(process, _get_each, [self._recent_keys[-1]])
         else:
@@ -105,6 +105,9 @@ class Shards(Workload):
 
     async def check_all(self, process: Process) -> None:
         await self._check(process, _get_many, [*self._writes])
+
+    async def check_listing(self, process: Process) -> None:
+        await self._check(process, _list_all, list(self._writes))
 
     async def _check(self, process: Process, read, keys: list[str]) -> None:
         timeline, began = self._timeline, current_time()
