@@ -21,10 +21,7 @@ from multiprocessing import Pool
 from typing import NamedTuple
 
 from tests.deployments.history import History, run_history, run_scenario
-from tests.deployments.scenarios.catalog import SCENARIOS
-
-SEEDS_PER_SCENARIO = 12
-"""Without `--only`, each scenario runs with this many of the seeds."""
+from tests.deployments.scenarios.catalog import SCENARIOS, SEEDS_PER_SCENARIO
 
 
 class Job(NamedTuple):

@@ -89,6 +89,7 @@ class Clients:
         self._focus: list[Request] = []
         self._active_requests = 0
         self._is_idle = True
+        self.writes_before_exit = True
         self.partition: Partition | None = None
 
     async def fill(self, process: Process) -> None:
@@ -141,14 +142,18 @@ class Clients:
             await process.stop_requested.wait()
             nursery.cancel_scope.cancel()
         await trio.lowlevel.checkpoint_if_cancelled()
+        if self.writes_before_exit:
+            self._write_before_exit(process)
+        context = context_of(process)
+        writes = self.ledger.writes_of(process) if process.is_observer else self.ledger.writes
+        self._due_at_exit[process] = [write for write in writes if write.is_in(context)]
+
+    def _write_before_exit(self, process: Process) -> None:
         self.maps.write_before_exit(process)
         if self._random.random() < 0.5:
             self.values.change_all(process)
         if self._setup.uses_counters and self._random.random() < 0.5:
             self.leases.create(process)
-        context = context_of(process)
-        writes = self.ledger.writes_of(process) if process.is_observer else self.ledger.writes
-        self._due_at_exit[process] = [write for write in writes if write.is_in(context)]
 
     async def _await_readiness(self, process: Process) -> None:
         timeline, began = self._timeline, process.spawned_at

@@ -1,4 +1,4 @@
-"""Plant bugs, and print the history that catches each. `make mutants` runs this script.
+"""Plant bugs, and print the history or scenario that catches each. `make mutants` runs this script.
 
 The optional arguments select mutants by name. The exit status is 1 if a mutant survives.
 """
@@ -6,14 +6,16 @@ The optional arguments select mutants by name. The exit status is 1 if a mutant 
 from __future__ import annotations
 
 import sys
+from functools import partial
 from itertools import count
 
-from tests.deployments.history import History, run_history
+from tests.deployments.history import History, run_history, run_scenario
+from tests.deployments.scenarios.catalog import SEEDS_PER_SCENARIO
 from tests.planting import Bug
 
 MAX_CPU_SECONDS = 300
 
-MUTANTS = {
+HISTORY_MUTANTS = {
     # Premature confirmation.
     "handoff-before-commit": Bug(
         "gossip.lifecycle.handoff:Handoff._on_request", "body == COMMIT", "False"
@@ -41,9 +43,6 @@ MUTANTS = {
         "gossip.sharding.replicas:ShardReplicas._save_writer_table",
         "record != saved.get(key)",
         "key != WRITER_TABLE_KEY or key not in saved",
-    ),
-    "stable-without-absent-members": Bug(
-        "gossip.replication.stability:Stability._stable_context", "(*running, *absent)", "running"
     ),
     # Replaced concurrent writes, and names that are used again.
     "push-names-one-replaced-write": Bug(
@@ -73,11 +72,6 @@ MUTANTS = {
         "len(replica.shard.tombstones)",
         "replica.shard.seen.count_dots()",
     ),
-    "eviction-collects-tombstones": Bug(
-        "crdt.store.garbage_collector:GarbageCollector.evict",
-        "log.evicted.add_garbage(key, replica, counter)",
-        "self._collect_key(key, kernel.context)",
-    ),
     # Exact limiters.
     "leaver-discards-its-quota": Bug(
         "gossip.persistence:Persistence.take_quotas", "if saved is None", "if True"
@@ -87,66 +81,9 @@ MUTANTS = {
         "share.used += used",
         "pass",
     ),
-    "old-copy-resumes-quota-again": Bug(
-        "gossip.coordination.quota_resumption:QuotaResumption._on_reservation",
-        "is_continuation or is_newer",
-        "True",
-    ),
     # Unequal hosts.
     "load-limit-keeps-replicas-on-one-host": Bug(
         "gossip.sharding.host_spreading:spread_across_hosts", "spreading is Spreading.FULL", "False"
-    ),
-    # Acknowledgments of third members' writes.
-    "ack-ignores-third-members": Bug(
-        "gossip.replication.ack_server:AckServer.on_request", "if request.other_dots", "if False"
-    ),
-    # Writes and restarts just after a deadline.
-    "late-write-keeps-the-deadline": Bug(
-        "gossip.expiry.cutoff_writer:CutoffWriter.before_write", "is_final=True", "is_final=False"
-    ),
-    "restart-forgets-passed-deadline": Bug(
-        "gossip.expiry.expiry_state:was_saved_before", "return True", "return False"
-    ),
-    "late-deadline-expires-later-writes": Bug(
-        "gossip.expiry.expired_names:ExpiredNames._evaluate",
-        "self.upcoming.get(name, ())",
-        "self.upcoming.get(name, [*filter(is_deadline, writes)] * (name not in self.expired))",
-    ),
-    # Outages during a leave.
-    "leaver-ignores-failed-members": Bug(
-        "gossip.lifecycle.handoff:Handoff.may_lack_data", "self.unreachable_members(now)", "False"
-    ),
-    "leaver-abandons-its-shards": Bug(
-        "gossip.lifecycle.shard_wait:should_wait_for_shards",
-        "progress.has_endangered_writes()",
-        "False",
-    ),
-    # Races in shards.
-    "handoff-needs-only-one-holder": Bug(
-        "gossip.sharding.replica_handoff:ReplicaHandoff.drop_if_confirmed",
-        "complete.issuperset(holders)",
-        "bool(complete)",
-    ),
-    "increment-ignores-other-replicas": Bug(
-        "gossip.sharding.executor:WriteExecutor._apply_unrecorded",
-        "if remote is not None:",
-        "if False:",
-    ),
-    "increment-uses-an-outdated-read": Bug(
-        "gossip.sharding.read_before_write:ReadBeforeWrite._report",
-        "if latest.stamp > stamp or",
-        "if latest.stamp or",
-    ),
-    "retried-increment-is-applied-again": Bug(
-        "gossip.sharding.operation_history:OperationHistory.get",
-        "self._by_id.get(operation_id)",
-        "None",
-    ),
-    # Batches in streams.
-    "push-overtakes-its-batch": Bug(
-        "crdt.store.store:Store.is_missing_batches",
-        "not covered.covers(missing)",
-        "False",
     ),
     # Restore options.
     "undelete-overwrites-sharded-entries": Bug(
@@ -161,16 +98,153 @@ MUTANTS = {
     ),
 }
 
+SCENARIO_MUTANTS = {
+    "leaves": {
+        "leaver-ignores-failed-members": Bug(
+            "gossip.lifecycle.handoff:Handoff.may_lack_data",
+            "self.unreachable_members(now)",
+            "False",
+        ),
+        "leaver-abandons-its-shards": Bug(
+            "gossip.lifecycle.shard_wait:should_wait_for_shards",
+            "progress.has_endangered_writes()",
+            "False",
+        ),
+    },
+    "tombstones": {
+        "stable-without-absent-members": Bug(
+            "gossip.replication.stability:Stability._stable_context",
+            "(*running, *absent)",
+            "running",
+        ),
+        "eviction-collects-tombstones": Bug(
+            "crdt.store.garbage_collector:GarbageCollector.evict",
+            "log.evicted.add_garbage(key, replica, counter)",
+            "self._collect_key(key, kernel.context)",
+        ),
+        "stable-without-absent-disks": Bug(
+            "gossip.replication.stability:Stability._stable_context",
+            "self._absences.awaited()",
+            "[]",
+        ),
+        "shards-purge-despite-absent-members": Bug(
+            "gossip.sharding.expiry:ShardExpiry.tombstone_bound",
+            "max(self._timing.horizon, retention)",
+            "retention",
+        ),
+    },
+    "expiries": {
+        "excess-expired-keys-are-never-freed": Bug(
+            "gossip.expiry.entry_expiry:EntryExpiry.expire_slice",
+            "key = self._retained.popleft().key",
+            "key = self._retained.popleft().key * (len(self._retained) < MAX_RETAINED_KEYS)",
+        ),
+        "length-includes-overdue-keys": Bug(
+            "crdt.core.expiry:ExpiryIndex.count_overdue", "return ", "return 0 * "
+        ),
+    },
+    "directories": {
+        "old-copy-resumes-quota-again": Bug(
+            "gossip.coordination.quota_resumption:QuotaResumption._on_reservation",
+            "is_continuation or is_newer",
+            "True",
+        ),
+        "majority-resumes-quota": Bug(
+            "gossip.coordination.quota_resumption:QuotaResumption._on_agreed",
+            "not self._agreed.keys() >= {*record.acceptors}",
+            "2 * len(self._agreed) <= len(record.acceptors)",
+        ),
+    },
+    "deadlines": {
+        "late-write-keeps-the-deadline": Bug(
+            "gossip.expiry.cutoff_writer:CutoffWriter.before_write",
+            "is_final=True",
+            "is_final=False",
+        ),
+        "restart-forgets-passed-deadline": Bug(
+            "gossip.expiry.expiry_state:was_saved_before", "return True", "return False"
+        ),
+        "late-deadline-expires-later-writes": Bug(
+            "gossip.expiry.expired_names:ExpiredNames._evaluate",
+            "self.upcoming.get(name, ())",
+            "self.upcoming.get(name, [*filter(is_deadline, writes)] * (name not in self.expired))",
+        ),
+    },
+    "acknowledgments": {
+        "ack-ignores-third-members": Bug(
+            "gossip.replication.ack_server:AckServer.on_request",
+            "if request.other_dots",
+            "if False",
+        ),
+        "ack-ignores-a-different-hash": Bug(
+            "gossip.replication.ack_client:AckClient.on_ack", "if ack.hash_differs", "if False"
+        ),
+    },
+    "shards": {
+        "handoff-needs-only-one-holder": Bug(
+            "gossip.sharding.replica_handoff:ReplicaHandoff.drop_if_confirmed",
+            "complete.issuperset(holders)",
+            "bool(complete)",
+        ),
+        "increment-ignores-other-replicas": Bug(
+            "gossip.sharding.executor:WriteExecutor._apply_unrecorded",
+            "if remote is not None:",
+            "if False:",
+        ),
+        "increment-uses-an-outdated-read": Bug(
+            "gossip.sharding.read_before_write:ReadBeforeWrite._report",
+            "if latest.stamp > stamp or",
+            "if latest.stamp or",
+        ),
+        "retried-increment-is-applied-again": Bug(
+            "gossip.sharding.operation_history:OperationHistory.get",
+            "self._by_id.get(operation_id)",
+            "None",
+        ),
+    },
+    "batches": {
+        "push-overtakes-its-batch": Bug(
+            "crdt.store.store:Store.is_missing_batches",
+            "not covered.covers(missing)",
+            "False",
+        ),
+        "range-sync-ignores-new-batches": Bug(
+            "gossip.replication.range_sync_client:RangeSyncClient._merge_buffered",
+            "can_restart and not has_all_batches",
+            "False",
+        ),
+        "push-forgets-evicted-batches": Bug(
+            "crdt.store.message_builder:MessageBuilder.encode",
+            "[] if is_recent else",
+            "[] if True else",
+        ),
+    },
+}
+"""The bugs that each scenario must catch."""
 
-def find_catch(bug: Bug) -> tuple[History | None, float]:
-    """Return the first history that fails only with `bug`, and the CPU seconds until then."""
-    seeds, seconds = count(), 0.0
-    while seconds < MAX_CPU_SECONDS:
-        with bug.planted():
-            history = run_history(next(seeds))
+SCENARIO_OF = {name: scenario for scenario, bugs in SCENARIO_MUTANTS.items() for name in bugs}
+
+MUTANTS = HISTORY_MUTANTS | {
+    name: bug for bugs in SCENARIO_MUTANTS.values() for name, bug in bugs.items()
+}
+
+
+def find_catch(name: str) -> tuple[History | None, float]:
+    """Return the first run that fails only with the mutant `name`, and the CPU seconds so far."""
+    run = run_history
+    seeds = count()
+    if name in SCENARIO_OF:
+        run = partial(run_scenario, SCENARIO_OF[name])
+        seeds = range(SEEDS_PER_SCENARIO)
+    seconds = 0.0
+    for seed in seeds:
+        with MUTANTS[name].planted():
+            history = run(seed)
         seconds += history.cpu_seconds
-        if history.failure and not run_history(history.seed).failure:
+        if history.failure and not run(seed).failure:
             return history, seconds
+        if seconds >= MAX_CPU_SECONDS:
+            break
     return None, seconds
 
 
@@ -178,10 +252,11 @@ def main(names: list[str]) -> int:
     """Print one row per mutant as soon as its result is known."""
     survivors = 0
     for name in names or MUTANTS:
-        history, seconds = find_catch(MUTANTS[name])
+        history, seconds = find_catch(name)
         survivors += history is None
         outcome = f"seed {history.seed}: {history.failure:.200}" if history else "SURVIVED"
-        print(f"{name:32} {seconds:4.0f} CPU s  {outcome}", flush=True)
+        source = SCENARIO_OF.get(name, "histories")
+        print(f"{name:40} {source:15} {seconds:5.1f} CPU s  {outcome}", flush=True)
     print(f"{len(names or MUTANTS)} deployment mutants, {survivors} survived")
     return 1 if survivors else 0
 

@@ -11,6 +11,9 @@ from tests.deployments.scenarios.shards import ShardRaces
 from tests.deployments.scenarios.starts import StartOutage
 from tests.deployments.scenarios.tombstones import LatePuts
 
+SEEDS_PER_SCENARIO = 12
+"""Without `--only`, each scenario runs with this many of the seeds."""
+
 SCENARIOS: dict[str, type[Scenario]] = {
     "starts": StartOutage,
     "leaves": LeaveOutage,

@@ -17,11 +17,13 @@ OUTAGES_SECONDS = (0.5, 2, 5, 12, 20)
 class LeaveOutage(Scenario):
     """Relies on the check at the end of each leave, that a member that stays has the data."""
 
-    VARIANTS = ("unnoticed", "noticed", "during the handoff")
+    VARIANTS = ("unnoticed", "noticed", "only shards", "during the handoff")
 
     @staticmethod
     def adjust_setup(setup: Setup, variant: str, random: Random) -> Setup:
-        # A leaver's wait for shards or for a successor can hide a bug in its wait for data.
+        # Each of a leaver's waits, for data, shards and a successor, can hide a bug in the others.
+        if variant == "only shards":
+            return replace(setup, uses_shards=True, uses_counters=False, has_disks=False)
         return replace(
             setup,
             hosts=random.choice([2, 3, 3]),
@@ -30,9 +32,24 @@ class LeaveOutage(Scenario):
         )
 
     async def _play(self, variant: str) -> None:
-        await self._leave_in_outage(variant)
-        await self._recovery.recover()
-        await self._leave_in_outage(variant)
+        for _ in range(2):
+            if variant == "only shards":
+                await self._leave_with_both_replicas()
+            else:
+                await self._leave_in_outage(variant)
+            await self._recovery.recover()
+
+    async def _leave_with_both_replicas(self) -> None:
+        """Stop two members whose replicated data the third member already has."""
+        self._clients.writes_before_exit = False
+        await trio.sleep(3)
+        hosts = [each.host for each in self._shuffled_members()[:2]]
+        async with trio.open_nursery() as nursery:
+            with self._outage(*hosts):
+                await trio.sleep(self._random.choice([0, 0, 10]))
+                await nursery.start(self._orchestrator.stop_hosts, *hosts)
+                await trio.sleep(self._random.uniform(4, max(OUTAGES_SECONDS)))
+        await self._orchestrator.start(*hosts)
 
     async def _leave_in_outage(self, variant: str) -> None:
         random = self._random

@@ -44,7 +44,7 @@ class Increments(Workload):
 
     async def fill(self, process: Process) -> None:
         """Add unused entries."""
-        for key in [self._unique("total") for _ in range(KEYS)]:
+        for key in [str(next(self._serials)) for _ in range(KEYS)]:
             await process.node.sharded(NAME).put(key, 0, timeout=self._timeout)
             self._increments[key] = []
 
