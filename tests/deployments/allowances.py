@@ -8,10 +8,11 @@ P1. Between two faults, the cluster recovers. Only the operations in `ACCIDENTS`
     It also recovers before the backups of `restore_lost_member` and `restore_lost_cluster`, and
     after the latter. A recovery pauses the clients.
 P2. A kill needs another host that is ready, or data directories that outlive their processes.
-P3. A pause, an outage or the downtime of a host ends before a starting member gives up on its
-    cluster (DATA-9). In the longer `partition`, a process restarts only if it finds its disk or
-    another member. The hosts in `join` always return. The outage of `leave_during_outage` ends
-    before the time limit of a leave (DATA-2).
+P3. With `bootstrap`, a pause, an outage or the downtime of a host ends before a starting member
+    gives up on its cluster (DATA-9), and in the longer `partition`, a process restarts only if it
+    finds its disk or another member. Without `bootstrap`, an outage at a start has no such limit.
+    The hosts in `join` always return. A leaver whose disk does not return reaches another member
+    within the time limit of its leave (DATA-2).
 P4. Scaling leaves two hosts and a majority of `expected`. `partition` needs an `expected` that
     covers all members. With exact limiters or a large host, no host is added, removed or replaced.
 P5. Clocks are correct, and all members run this release.
@@ -23,8 +24,10 @@ P7. A deadline is extended or cancelled only by a member that has all earlier ch
     quotas are read only by members that have all changes.
 P8. A recovery forces the lost members to leave, and the final erasure declares their disks gone.
 P9. With exact limiters, the first operation waits for the first window that has quotas (COORD-17).
-P10. An absence sees fewer than `horizon_events` deletes (DATA-21). The deletes that are kept for a
-    lost disk count too, so `long_absence` first declares the lost disks gone.
+P10. An absence sees fewer than `horizon_events` deletes (DATA-21).
+P11. After an outage in the scenario `batches`, at most three batches are written until the member
+    has caught up (DATA-11). In `directories`, one member keeps its latest directory (DATA-19,
+    COORD-27).
 
 Allowances:
 
@@ -38,8 +41,11 @@ A3. A fault may destroy a write with no more promised copies than the fault dest
 A4. A *split* is a pause or outage above `MAX_BRIEF_FAULT_SECONDS`, or a time without a ready host.
     During a split and its aftermath, sharded reads may miss the writes since its start (SHARD-1),
     and a sharded write or `acks="all"` promises only one copy.
-A5. A member that becomes ready during a split may lack any data until the aftermath is over
-    (DATA-9). If it has no stored data, it makes no sharded calls until then (SHARD-14). Its deletes
+A5. A member that becomes ready during a split may lack data until the aftermath is over. It may
+    lack the data from before its start only if it, or a member that starts with it, *may give up*:
+    it has stored data or is an observer, or it has `bootstrap` and either has searched for
+    `SEARCH_SECONDS` or has no join address that leads to a running, older member (DATA-9).
+    If it has no stored data, it makes no sharded calls until then (SHARD-14). Its deletes
     may lose to concurrent puts of a member that it believes to have left, and its puts may outlast
     the concurrent deletes of the members that believe the same of it (DATA-25).
     Such a member erases nothing, and restores and sharded increments do not start in a split.
@@ -48,7 +54,8 @@ A6. Near a fault, a leave or a start need not restore the second replica, and a 
     zone. After `MAX_HANDOFF_SECONDS` in a split, a leaver may keep its data on its disk (DATA-2).
 A7. A read may see an expiry `EXPIRY_TOLERANCE_SECONDS` early or late. A lease is not changed from
     that long before its deadline until `EXPIRY_PRECISION_SECONDS` after it. Of two writes within
-    `TIMESTAMP_TOLERANCE_SECONDS`, either may win.
+    `TIMESTAMP_TOLERANCE_SECONDS`, either may win. In the scenario `deadlines`, the tolerance of an
+    expiry is only `EXPIRY_PRECISION_SECONDS`.
 A8. An erasure may be incomplete near a fault, or wait for members that started or stopped. It does
     not cover the memory of a process that has announced its leave, and is no longer a member.
 A9. A recovery gets `WAIT_TIMEOUT_SECONDS` for each step, and so does a start.
@@ -56,7 +63,8 @@ A10. After a fault, rights of a bounded counter may have no heir (DATA-42).
 A11. A member counts toward the copies that other members promise from `DISCOVERY_SECONDS` after it
     has become ready, not counting faults. A saved session must reach all of those members only if
     the saving member is ready, and no fault is near.
-A12. Near a fault, a node may start without the data after `SEED_WAIT_SECONDS`, but is not ready.
+A12. Near a fault, a node may start without the data after `SEED_WAIT_SECONDS` if it, or a
+    member that starts with it, may give up (A5). A paused start has no time limit.
     The data of a large setup can fill a link for more than `READY_TIMEOUT_SECONDS`. The calls of a
     new member may then fail until the transfer ends.
 A13. If a deadline is set and passes during a split, or passes before a member is ready, that member
@@ -91,6 +99,8 @@ DISCOVERY_SECONDS = 0.5
 
 SEED_WAIT_SECONDS = 1.49
 
+SEARCH_SECONDS = 9.99
+
 COMMIT_DELAY_SECONDS = 1.0
 
 EXPIRY_TOLERANCE_SECONDS = 0.25
@@ -114,6 +124,9 @@ READY_TIMEOUT_SECONDS = 10.0
 
 MAX_START_SECONDS = READY_TIMEOUT_SECONDS + 1
 """A start also waits for a counter lane."""
+
+MAX_SPLIT_START_SECONDS = MAX_START_SECONDS + 1
+"""In a split, a start also waits for the last attempt of its search."""
 
 MAX_HANDOFF_SECONDS = 25.0
 

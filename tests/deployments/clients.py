@@ -12,7 +12,7 @@ import trio
 from trio import current_time
 
 from coterie.node import SyncTimeout
-from tests.deployments.allowances import MAX_START_SECONDS, call_timeout
+from tests.deployments.allowances import MAX_SPLIT_START_SECONDS, MAX_START_SECONDS, call_timeout
 from tests.deployments.fleet import Process
 from tests.deployments.ledger import Ledger, Write, context_of
 from tests.deployments.promises import Promises
@@ -129,12 +129,27 @@ class Clients:
         writes = self.ledger.writes if self._timeline.ready_since(current_time()) else []
         self._due_at_readiness[process] = [w for w in writes if all(map(w.is_in, contexts))]
 
+    def _list_due_writes(self, process: Process) -> list[Write]:
+        """Return the writes for which the starting `process` must wait (A5)."""
+        timeline = self._timeline
+        due = self._due_at_readiness[process]
+        if not timeline.has_split_since(process.spawned_at):
+            return due
+        if not timeline.must_find_cluster(process):
+            return []
+        # In a split, the only source may be a member that has started a little earlier.
+        common = set(due)
+        for other in timeline.starting_with(process):
+            common.intersection_update(self._due_at_readiness[other])
+        return [write for write in due if write in common]
+
     async def _run(self, process: Process) -> None:
-        if not self._timeline.has_split_since(process.spawned_at):
-            if (took := current_time() - process.spawned_at) > MAX_START_SECONDS:
-                self._timeline.fail(f"the start of {process} took {took:.1f} s")
-            if self._due_at_readiness[process]:
-                self.maps.check_start(process)
+        took = current_time() - process.spawned_at
+        is_split = self._timeline.has_split_since(process.spawned_at)
+        limit = MAX_SPLIT_START_SECONDS if is_split else MAX_START_SECONDS
+        if took > limit and not (is_split and process.was_paused):
+            self._timeline.fail(f"the start of {process} took {took:.1f} s")
+        self.maps.check_start(process, self._list_due_writes(process))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._await_readiness, process)
             for request in self._requests:
@@ -165,11 +180,11 @@ class Clients:
         timeline.record_step(f"{process} is ready")
         for workload in self._replicated:
             await workload.check_all(process)
+        context = context_of(process)
+        if lacking := [w for w in self._list_due_writes(process) if not w.is_in(context)]:
+            timeline.fail(f"{process} is ready without {len(lacking)} writes, such as {lacking[0]}")
         if timeline.has_split_since(began):
             return
-        context = context_of(process)
-        if lacking := [w for w in self._due_at_readiness[process] if not w.is_in(context)]:
-            timeline.fail(f"{process} is ready without {len(lacking)} writes, such as {lacking[0]}")
         if not process.is_observer and all(each.is_ready for each in self._fleet.running):
             self.shards.check_replicas(f"{process} is ready", process.ready_at, began)
             if len(self._fleet.hosts()) > 1:

@@ -21,6 +21,9 @@ DELAYS_SECONDS = (0.003, 0.03, 0.3, 2)
 
 DURATIONS_SECONDS = (0.3, 1, 1, 4, 4, 7)
 
+LONG_DURATIONS_SECONDS = (12, 18)
+"""These outlast the search of a starting member, but not the time limit of a leave (P3)."""
+
 DOWNTIMES_SECONDS = (0.05, 0.3, 1, 3, 6)
 
 
@@ -58,7 +61,9 @@ class Injector:
         return any(all(each.is_ready for each in processes) for processes in others)
 
     async def _interrupt(self, victim: Process, fault: str) -> None:
-        fleet, seconds = self._fleet, self._random.choice(DURATIONS_SECONDS)
+        fleet = self._fleet
+        durations = DURATIONS_SECONDS + LONG_DURATIONS_SECONDS * self._setup.forbids_bootstrap
+        seconds = self._random.choice(durations)
         hosts, others = {victim.host}, [host for host in fleet.hosts() if host != victim.host]
         cut = partial(fleet.isolate, hosts)
         what = f"outage of the host {victim.host}"

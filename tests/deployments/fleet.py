@@ -30,6 +30,9 @@ class Process(ABC):
     has_disk: bool
     has_stored_data: bool
     """Whether the process started from the data directory of an earlier process."""
+    may_bootstrap: bool
+    seeds: list[Process]
+    """The members that were running at the join addresses when the process was spawned."""
     spawned_at: float = field(default_factory=current_time)
     ready_at: float = math.inf
     stopped_at: float = math.inf
@@ -38,6 +41,7 @@ class Process(ABC):
     node: Node | None = None
     """The node, from the end of its start until its leave."""
     is_killed: bool = False
+    was_paused: bool = False
     program_scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     stop_requested: trio.Event = field(default_factory=trio.Event)
     exited: trio.Event = field(default_factory=trio.Event)
@@ -72,6 +76,10 @@ class Fleet(ABC):
         self._unused_hosts = iter(range(setup.hosts, MAX_HOSTS))
         self.processes: list[Process] = []
         """All processes that were ever spawned."""
+        self.may_bootstrap = True
+        """The setting `bootstrap` of the processes that are spawned from now on."""
+        self.join_overrides: dict[int, int] = {}
+        """For some hosts, the only host to join, in place of the seeds of the setup."""
 
     @property
     def alive(self) -> list[Process]:
@@ -90,6 +98,16 @@ class Fleet(ABC):
     def on(self, *hosts: int) -> list[Process]:
         """Return the running processes on `hosts`."""
         return [process for process in self.running if process.host in hosts]
+
+    def _seed_hosts_of(self, host: int) -> list[int]:
+        """Return the hosts that `host` joins. The list is empty if it uses a DNS name."""
+        if host in self.join_overrides:
+            return [self.join_overrides[host]]
+        return list(self.setup.seed_hosts)
+
+    def _seeds_of(self, host: int) -> list[Process]:
+        hosts = self._seed_hosts_of(host) or self.hosts()
+        return [p for p in self.running if p.host == host or (p.host in hosts and p.worker == 0)]
 
     def new_host(self) -> int:
         """Return a host that has never been used."""

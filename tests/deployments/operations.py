@@ -22,7 +22,7 @@ from tests.deployments.allowances import (
     SMALL_CHUNK_REPAIR_SECONDS,
 )
 from tests.deployments.clients import Clients, Partition
-from tests.deployments.faults import DOWNTIMES_SECONDS, FAULTS, Injector
+from tests.deployments.faults import DELAYS_SECONDS, DOWNTIMES_SECONDS, FAULTS, Injector
 from tests.deployments.fleet import Process
 from tests.deployments.orchestrator import Orchestrator
 from tests.deployments.recovery import Recovery
@@ -35,6 +35,7 @@ ACCIDENTS = (
     "kill_one_by_one",
     "crash_loop",
     "partition",
+    "start_during_outage",
     "leave_during_outage",
     "long_absence",
     "overwrite_bursts",
@@ -72,6 +73,7 @@ class Operator:
         setup, hosts = self._setup, len(self._fleet.hosts())
         names = ["rolling_restart", "surge_rollout", "blue_green", "recycle_workers"] * 2
         names += ["kill_one_by_one", "restore_lost_cluster", "overwrite_bursts", "overwrite_bursts"]
+        names += ["start_during_outage"] * 3 * setup.forbids_bootstrap
         # With small shards, a leaver's waits for shards and for data hide each other's bugs.
         names += ["leave_during_outage"] * (2 if setup.uses_shards and not setup.is_large else 5)
         names += (
@@ -106,6 +108,7 @@ class Operator:
         """Start all hosts at once, and write the first data."""
         await self._start(*range(self._setup.hosts))
         await self.recovery.wait_for_membership()
+        self._fleet.may_bootstrap = not self._setup.forbids_bootstrap
         await self._clients.fill(self._fleet.running[0])
         await self.recovery.wait_for_replication()
 
@@ -271,6 +274,20 @@ class Operator:
             heal()
             await orchestrator.wait_until_ready()
 
+    async def start_during_outage(self) -> None:
+        """Replace a host, and cut its replacement off for longer than any search lasts."""
+        old = self._random.choice(self._fleet.hosts())
+        await self._stop(old)
+        host = self._replacement(old)
+        await self._start(host)
+        if self._random.random() < 0.5:
+            await trio.sleep(self._random.random() * self._random.choice(DELAYS_SECONDS))
+        with self._timeline.fault(f"outage of the host {host}", is_split=True):
+            heal = self._fleet.isolate([host])
+            await trio.sleep(self._random.choice([12, 30, 70]))
+            heal()
+            await self.orchestrator.wait_until_ready()
+
     async def leave_during_outage(self) -> None:
         """Stop a host that is cut off, and end the outage before its leave has to give up."""
         host = self._random.choice(self._fleet.hosts())
@@ -287,8 +304,6 @@ class Operator:
 
     async def long_absence(self) -> None:
         """Cut off a host that renews data, while another host deletes it and floods the log."""
-        if self._timeline.lost_disks:
-            await self.recovery.declare_disks_gone()
         clients, absent = self._clients, self._random.choice(self._fleet.running)
         writer = self._random.choice([p for p in self._fleet.running if p.host != absent.host])
         keys = [f"login {current_time()} {number}" for number in range(4)]
@@ -417,6 +432,10 @@ class Operator:
             for process in fleet.processes:
                 await process.exited.wait()
                 fleet.destroy_disk(process.host, process.worker)
+            # One host with `bootstrap` is enough to found the new cluster.
+            fleet.may_bootstrap = True
+            await self._start(hosts[0])
+            fleet.may_bootstrap = not self._setup.forbids_bootstrap
             await self._start(*hosts)
             await self.recovery.wait_for_membership()
             await self._random.choice(fleet.running).node.restore(path, take_rights=True)
@@ -496,14 +515,14 @@ class Operator:
         return [host for host in hosts if host not in setup.seed_hosts][: len(hosts) - minimum]
 
     def _can_rejoin(self, process: Process, side: set[int]) -> bool:
-        """Return whether a restart of `process` in a partition finds its disk or another member."""
+        """Return whether `process` can restart in a partition without losing data (P3)."""
         setup = self._setup
         others = [
             other
             for other in self._fleet.running
             if other is not process and (other.host in side) == (process.host in side)
         ]
-        if setup.is_durable:
+        if setup.is_durable or (setup.forbids_bootstrap and others):
             return True
         return any(
             other.host == process.host

@@ -56,6 +56,8 @@ class Setup:
     """Whether all later hosts have the handicap, as in a move to another site, so that only slow
     members stay in a rollout. Otherwise every third host has it.
     """
+    forbids_bootstrap: bool = False
+    """Whether the operator sets `bootstrap = false` once the cluster exists."""
 
     @classmethod
     def draw(cls, random: Random, *, is_small: bool) -> Setup:
@@ -88,7 +90,7 @@ class Setup:
             setup = replace(setup, hosts=2, workers=1, large_host=random.randrange(2))
         if setup.has_fixed_names and random.random() < (0.6 if setup.is_durable else 0.1):
             setup = replace(setup, sets_expected=True, uses_exact_limits=True)
-        return setup
+        return replace(setup, forbids_bootstrap=random.random() < 0.5)
 
     def workers_on(self, host: int) -> range:
         return range(MAX_WORKERS if host == self.large_host else self.workers)

@@ -99,6 +99,25 @@ HISTORY_MUTANTS = {
 }
 
 SCENARIO_MUTANTS = {
+    "starts": {
+        "silence-means-absent": Bug(
+            "gossip.lifecycle.readiness:ReadinessCheck.awaits_member_data",
+            " or self.search.awaits_silence",
+            "",
+        ),
+        "search-ignores-other-searches": Bug(
+            "gossip.lifecycle.search:Search.on_report", "self.reports[name] = state", "pass"
+        ),
+        "bootstrap-is-ignored": Bug(
+            "gossip.lifecycle.cluster_data:ClusterData.wait_reason", "self._bootstrap or", "True or"
+        ),
+        "last-copy-does-not-wait": Bug(
+            "gossip.lifecycle.last_copy:LastCopy.awaits_successor", "bool(self._addresses)", "False"
+        ),
+        "handoff-leaves-successor-unready": Bug(
+            "gossip.lifecycle.handoff:Handoff._on_request", "body == COMPLETE", "False"
+        ),
+    },
     "leaves": {
         "leaver-ignores-failed-members": Bug(
             "gossip.lifecycle.handoff:Handoff.may_lack_data",

@@ -37,6 +37,8 @@ from tests.deployments.thresholds import HORIZON_EVENTS
 
 SERVICE_NAME = "members.service"
 
+SMALL_MTU_BYTES = 1000
+
 
 @dataclass(eq=False, kw_only=True, repr=False)
 class SimulatedProcess(Process):
@@ -94,7 +96,8 @@ class SimulatedFleet(Fleet):
         slot.flush_seconds = SLOW_COMMIT_SECONDS if is_slow else setup.commit_seconds
         self._slow_down_links(host, slot)
         # The workers of a host find each other, as in a local cluster.
-        join = [str(self._slot(seed, 0).address) for seed in setup.seed_hosts] or [SERVICE_NAME]
+        join = [str(self._slot(seed, 0).address) for seed in self._seed_hosts_of(host)]
+        join = join or [SERVICE_NAME]
         join += [str(sibling.slot.address) for sibling in self.on(host)]
         config = Config(
             name=name,
@@ -105,6 +108,7 @@ class SimulatedFleet(Fleet):
             tags=setup.tags_of(host),
             expected=setup.expected,
             observer=observer,
+            bootstrap=self.may_bootstrap,
         )
         if setup.is_small:
             config = replace(config, horizon_events=HORIZON_EVENTS)
@@ -114,6 +118,8 @@ class SimulatedFleet(Fleet):
             host=host,
             worker=worker,
             is_observer=observer,
+            may_bootstrap=self.may_bootstrap,
+            seeds=self._seeds_of(host),
             has_disk=setup.has_disk(host) and not observer,
             has_stored_data=any(slot.files.values()),
             slot=slot,
@@ -150,6 +156,7 @@ class SimulatedFleet(Fleet):
         """Run no task of `processes` for `seconds`, as after `SIGSTOP`. Datagrams queue up."""
         pauses = current_run().pauses
         for process in processes:
+            process.was_paused = True
             pauses.pause(process)
         try:
             await trio.sleep(seconds)
@@ -172,6 +179,16 @@ class SimulatedFleet(Fleet):
             if handicaps.count("slow link") == 1:
                 network.set_link(slot.index, other.slot.index, slow)
                 network.set_link(other.slot.index, slot.index, slow)
+
+    def drop_large_datagrams(
+        self, sender: SimulatedProcess, receiver: SimulatedProcess
+    ) -> Callable[[], None]:
+        """Let probes and causal contexts pass, but no large value. Return a function that heals."""
+        network = self._wire.network
+        link = sender.slot.index, receiver.slot.index
+        usual = network.faults_of(*link)
+        network.set_link(*link, replace(usual, mtu=SMALL_MTU_BYTES))
+        return partial(network.set_link, *link, usual)
 
     def cut(
         self, hosts: set[int], others: set[int], *, refuses: bool = False, is_one_way: bool = False

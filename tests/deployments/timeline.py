@@ -16,6 +16,7 @@ from tests.deployments.allowances import (
     AFTERMATH_SECONDS,
     DISCOVERY_SECONDS,
     READY_TIMEOUT_SECONDS,
+    SEARCH_SECONDS,
     WAIT_TIMEOUT_SECONDS,
     replication_lag,
 )
@@ -124,6 +125,15 @@ class Timeline:
         """Return whether a split may have kept `process` from finding its cluster (A5)."""
         return self.has_split_since(since) and process.ready_at >= self.start_of_split(since)
 
+    def starting_with(self, process: Process) -> list[Process]:
+        """Return `process`, and the members that have been unready since it was spawned."""
+        began = process.spawned_at
+        return [process, *(each for each in self.members_since(began) if each.ready_at >= began)]
+
+    def must_find_cluster(self, process: Process) -> bool:
+        """Return whether no fault excuses `process` for going on without the data (A5, A12)."""
+        return not any(map(_may_give_up, self.starting_with(process)))
+
     def may_use_shards(self, process: Process) -> bool:
         return process.has_stored_data or not self.is_stranded(process, current_time())
 
@@ -164,3 +174,19 @@ class Timeline:
         ready = self.ready_since(began)
         if len(ready) >= needed and not self.has_fault_since(began):
             self.fail(f"a call of {began:.3f} at {process} failed, with {ready} ready: {error!r}")
+
+
+def _may_give_up(process: Process) -> bool:
+    """Return whether `process` may have stopped looking for its cluster by now."""
+    if process.has_stored_data or process.is_observer:
+        return True
+    if not process.may_bootstrap:
+        return False
+    has_timed_out = min(process.ready_at, current_time()) - process.spawned_at > SEARCH_SECONDS
+    return has_timed_out or not _has_running_seed(process)
+
+
+def _has_running_seed(process: Process) -> bool:
+    """Return whether the join addresses of `process` lead to an older member that still runs."""
+    seeds = [each for each in process.seeds if each.stopped_at == math.inf]
+    return any(each.ready_at < process.spawned_at or _has_running_seed(each) for each in seeds)

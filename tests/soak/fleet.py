@@ -107,7 +107,9 @@ class RealFleet(Fleet):
             self.destroy_disk(host, worker)
         if not observer:
             self._publish_hosts({*self.hosts(), host})
-        config = replace(self._config(name, host, worker, disk), observer=observer)
+        config = replace(
+            self._config(name, host, worker, disk), observer=observer, bootstrap=self.may_bootstrap
+        )
         log = self._directory / f"{len(self.processes):02}-{name}.log"
         pipe, other_end = FORK_SERVER.Pipe()
         arguments = other_end, config, self._blocked(host), log
@@ -117,6 +119,8 @@ class RealFleet(Fleet):
             host=host,
             worker=worker,
             is_observer=observer,
+            may_bootstrap=self.may_bootstrap,
+            seeds=self._seeds_of(host),
             has_disk=setup.has_disk(host) and not observer,
             has_stored_data=disk.exists(),
             child=child,
@@ -133,7 +137,7 @@ class RealFleet(Fleet):
         if self._application:
             shared_disk = self._directory / "data" if setup.has_disks else None
             return Config.local(self._application, data_dir=shared_disk, fault_injection=True)
-        join = [str(self._address(seed, 0)) for seed in setup.seed_hosts]
+        join = [str(self._address(seed, 0)) for seed in self._seed_hosts_of(host)]
         join = join or [(self._directory / "hosts").as_uri()]
         # The workers of a host find each other, as in a local cluster.
         join += [str(self._address(host, sibling.worker)) for sibling in self.on(host)]

@@ -10,6 +10,10 @@ import trio
 from tests.deployments.fleet import Process
 from tests.deployments.scenarios.base import Scenario, make_durable
 from tests.deployments.setups import Setup
+from tests.deployments.thresholds import HORIZON_EVENTS
+
+LARGE_VALUE = Random(0).randbytes(2000).hex()
+"""Needs several full datagrams, even if it is compressed."""
 
 
 class LatePuts(Scenario):
@@ -17,7 +21,10 @@ class LatePuts(Scenario):
 
     VARIANTS = (
         "outage",
+        "slow puts",
         "crash",
+        "second absence",
+        "relayed puts",
         "restart of the others",
         "leave",
         "replacement of the others",
@@ -26,15 +33,19 @@ class LatePuts(Scenario):
 
     @staticmethod
     def adjust_setup(setup: Setup, variant: str, random: Random) -> Setup:
-        if variant == "replacement of the others":
+        if variant in ("replacement of the others", "second absence", "relayed puts"):
             setup = replace(setup, seeds="dns", sets_expected=False)
         else:
             setup = replace(setup, hosts=random.choice([2, 3]))
         setup = replace(setup, uses_shards=random.random() < 0.6)
-        return replace(setup, has_disks=False) if variant == "outage" else make_durable(setup)
+        if variant in ("outage", "relayed puts"):
+            return replace(setup, has_disks=False)
+        return make_durable(setup)
 
     async def _play(self, variant: str) -> None:
         random = self._random
+        if variant == "second absence":
+            await self._nearly_exhaust_a_wait()
         absent, deleter, *_ = self._shuffled_members()
         keys = [f"login {number}" for number in range(12)]
         await self._write(deleter, keys, "created")
@@ -43,6 +54,7 @@ class LatePuts(Scenario):
         with self._outage(absent.host):
             await self._write(deleter, keys[:3], "renewed")
             await self._write(absent, keys[3:], "renewed")
+            self._clients.maps.write(absent, keys[-1], LARGE_VALUE)
             await trio.sleep(0.1)
             await self._write(absent, keys[:3], None)
             await self._write(deleter, keys[3:6], None)
@@ -54,10 +66,38 @@ class LatePuts(Scenario):
             await trio.sleep(random.choice([0.1, 8]))
             await self._write(deleter, keys[6:], None)
             await self._clients.sync(deleter, 1)
-            if random.random() < 0.5:
+            if variant == "second absence":
+                self._clients.ledger.write(deleter, _make_tombstones, "second", HORIZON_EVENTS // 2)
+            elif random.random() < 0.5:
                 self._clients.maps.flood(deleter)
             await self._encourage_collection(variant, absent)
+        if variant in ("slow puts", "relayed puts"):
+            await self._hold_back_puts(variant, absent, deleter)
         await self._orchestrator.start(absent.host)
+
+    async def _nearly_exhaust_a_wait(self) -> None:
+        """Lose a member for good. The deletes that are kept for it must not count for the next."""
+        lost, deleter, _ = self._shuffled_members()
+        with self._timeline.fault(f"loss of {lost}", is_split=False):
+            await self._orchestrator.kill([lost], lost_disks=[lost])
+            await self._recovery.wait_for_membership()
+            self._clients.ledger.write(deleter, _make_tombstones, "first", HORIZON_EVENTS - 50)
+        await self._recovery.recover()
+
+    async def _hold_back_puts(self, variant: str, writer: Process, deleter: Process) -> None:
+        """Let `writer` report that it has the deletes, while its puts cannot reach `deleter`."""
+        others = [each for each in self._fleet.running if each is not deleter]
+        with self._timeline.fault(f"loss of large datagrams to {deleter}", is_split=True):
+            heals = [self._fleet.drop_large_datagrams(each, deleter) for each in others]
+            await trio.sleep(8)
+            if variant == "relayed puts":
+                await self._orchestrator.stop([writer])
+            else:
+                # The new process finds the tombstones on its disk, and not in its log.
+                await self._orchestrator.restart([deleter] * self._random.randrange(2))
+            await trio.sleep(self._random.choice([2, 6]))
+            for heal in heals:
+                heal()
 
     async def _encourage_collection(self, variant: str, absent: Process) -> None:
         others = [each for each in self._shuffled_members() if each is not absent]
@@ -73,7 +113,7 @@ class LatePuts(Scenario):
         for _ in range(2):
             for process in self._shuffled_members():
                 self._clients.maps.write_short_lived(process, 1)
-            await trio.sleep(self._random.choice([3, 8, 35]))
+            await trio.sleep(self._random.choice([3, 3, 8, 30]))
 
     async def _write(self, process: Process, keys: list[str], value: str | None) -> None:
         self._clients.values.change_all(process)
@@ -82,3 +122,11 @@ class LatePuts(Scenario):
                 self._clients.maps.write(process, key, value)
                 if self._setup.uses_shards:
                     nursery.start_soon(self._clients.shards.write, process, key, value)
+
+
+def _make_tombstones(node, name: str, count: int) -> str:
+    table = node.map(name)
+    for key in map(str, range(count)):
+        table[key] = 0
+        del table[key]
+    return "tombstones"

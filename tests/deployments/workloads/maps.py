@@ -74,9 +74,12 @@ class Maps(Workload):
         if write.dots:
             self._writes[key].append(write)
 
-    def check_start(self, process: Process) -> None:
-        """Check that a node that has just started does not take old data for absent."""
+    def check_start(self, process: Process, due: list[Write]) -> None:
+        """Check that a node that has just started does not take `due` data for absent."""
+        if not any(write in due for write in self._writes.get("old 0", ())):
+            return
         has_given_up = current_time() - process.spawned_at > SEED_WAIT_SECONDS
+        has_given_up &= not self._timeline.must_find_cluster(process)
         if has_given_up and self._timeline.has_fault_since(process.spawned_at):
             return
         try:
