@@ -63,9 +63,9 @@ HISTORY_MUTANTS = {
     ),
     # Long logs and eviction.
     "overwrites-end-the-wait": Bug(
-        "gossip.replication.stability:Stability._stable_context",
-        "self._store.has_garbage(self._timing.horizon_events)",
-        "self._log_length() >= self._timing.horizon_events",
+        "gossip.replication.stability:Stability._end_exhausted_waits",
+        "self._budget.charge(names)",
+        "list(names) * (self._log_length() >= self._timing.horizon_events)",
     ),
     "overwrites-end-the-wait-of-shards": Bug(
         "gossip.sharding.expiry:ShardExpiry._count_tombstones",
@@ -83,7 +83,7 @@ HISTORY_MUTANTS = {
     ),
     # Unequal hosts.
     "load-limit-keeps-replicas-on-one-host": Bug(
-        "gossip.sharding.host_spreading:spread_across_hosts", "spreading is Spreading.FULL", "False"
+        "gossip.sharding.host_spreading:spread_across_hosts", "min(holder_count, host_count)", "0"
     ),
     # Restore options.
     "undelete-overwrites-sharded-entries": Bug(
@@ -113,9 +113,6 @@ SCENARIO_MUTANTS = {
         ),
         "last-copy-does-not-wait": Bug(
             "gossip.lifecycle.last_copy:LastCopy.awaits_successor", "bool(self._addresses)", "False"
-        ),
-        "handoff-leaves-successor-unready": Bug(
-            "gossip.lifecycle.handoff:Handoff._on_request", "body == COMPLETE", "False"
         ),
     },
     "leaves": {
@@ -147,9 +144,17 @@ SCENARIO_MUTANTS = {
             "[]",
         ),
         "shards-purge-despite-absent-members": Bug(
-            "gossip.sharding.expiry:ShardExpiry.tombstone_bound",
-            "max(self._timing.horizon, retention)",
-            "retention",
+            "gossip.sharding.expiry:ShardExpiry.tombstone_bound", "if absent:", "if False:"
+        ),
+        "stable-before-earlier-puts-arrive": Bug(
+            "gossip.replication.stability:Stability._covered_context",
+            "progress.latest_report_within(self._store.context)",
+            "progress.reported",
+        ),
+        "absences-share-one-budget": Bug(
+            "gossip.replication.stability:Stability._end_exhausted_waits",
+            "self._budget.charge(names)",
+            "self._budget.charge(names) and list(names)",
         ),
     },
     "expiries": {
@@ -157,6 +162,9 @@ SCENARIO_MUTANTS = {
             "gossip.expiry.entry_expiry:EntryExpiry.expire_slice",
             "key = self._retained.popleft().key",
             "key = self._retained.popleft().key * (len(self._retained) < MAX_RETAINED_KEYS)",
+        ),
+        "listing-skips-concurrent-writes": Bug(
+            "crdt.core.expiry:ExpiryIndex.prepare_read", "<= now", "< 0"
         ),
         "length-includes-overdue-keys": Bug(
             "crdt.core.expiry:ExpiryIndex.count_overdue", "return ", "return 0 * "
@@ -232,10 +240,10 @@ SCENARIO_MUTANTS = {
             "can_restart and not has_all_batches",
             "False",
         ),
-        "push-forgets-evicted-batches": Bug(
-            "crdt.store.message_builder:MessageBuilder.encode",
-            "[] if is_recent else",
-            "[] if True else",
+        "relay-forgets-synced-batches": Bug(
+            "gossip.replication.range_sync_client:RangeSyncClient._merge_buffered",
+            "if is_complete and in_all_ranges is not None",
+            "if False",
         ),
     },
 }

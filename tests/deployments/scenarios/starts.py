@@ -51,7 +51,7 @@ class StartOutage(Scenario):
             return replace(make_durable(setup), forbids_bootstrap=True)
         if variant == "restart":
             return replace(setup, has_fixed_names=False, seeds=random.choice(["several", "dns"]))
-        if variant == "new hosts":
+        if variant in ("new hosts", "chain"):
             return replace(setup, seeds="dns", forbids_bootstrap=False)
         return replace(setup, seeds="dns")
 
@@ -99,7 +99,7 @@ class StartOutage(Scenario):
                 if self._setup.forbids_bootstrap and variant != "during the start":
                     for process in self._fleet.on(*hosts):
                         await self._check_still_waiting(process)
-                # In "last copy", only the handoff of the leaver can make the new member ready.
+                # In "last copy", the new member must get its data from a member that is leaving.
                 if variant == "last copy" or not wait.cancelled_caught:
                     await nursery.start(orchestrator.stop, old)
                     await trio.sleep(random.choice([1, 5, 20]))

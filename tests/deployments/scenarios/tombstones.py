@@ -92,9 +92,9 @@ class LatePuts(Scenario):
             await trio.sleep(8)
             if variant == "relayed puts":
                 await self._orchestrator.stop([writer])
-            else:
-                # The new process finds the tombstones on its disk, and not in its log.
-                await self._orchestrator.restart([deleter] * self._random.randrange(2))
+                self._clients.maps.write_short_lived(deleter, 1)
+            elif self._random.random() < 0.5:
+                await self._orchestrator.restart([deleter])
             await trio.sleep(self._random.choice([2, 6]))
             for heal in heals:
                 heal()
