@@ -106,6 +106,10 @@ class Joins:
         """Return whether no other member is running, except observers."""
         return not self._node.started_peer().roster.running_full_members()
 
+    def needs_seeds(self) -> bool:
+        """Return whether this node is alone, or may have found only other starting members."""
+        return self.is_alone() or not self._node.started_peer().has_caught_up
+
     def has_joined(self) -> bool:
         """Return whether this node has contacted another member, or has no member to contact.
 
@@ -129,7 +133,7 @@ class Joins:
     def join_resolved(self, seeds: ResolvedSeeds) -> None:
         """Send join requests to the addresses that a lookup of the join names returned."""
         peer = self._node.started_peer()
-        if peer.phase == "running":
+        if peer.phase in ("running", "leaving"):
             is_resolving = self.seeds.has_pending_names
             self._node.apply(
                 peer.join, seeds.addresses, clock(), seeds.removed, is_resolving=is_resolving

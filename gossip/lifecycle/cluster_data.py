@@ -2,7 +2,7 @@
 
 To an empty member, a first start and an outage look the same, so no timeout can tell them apart.
 With `bootstrap` off, the operator states that a cluster exists. The member then stays unready until
-it has proof that it has that cluster's data. The same proof ends the search (`search.py`).
+it has proof that it has that cluster's data.
 """
 
 from __future__ import annotations
@@ -19,6 +19,10 @@ class ClusterData:
         self._store = store
         self._bootstrap = bootstrap
         self._is_complete = was_ready
+        self.has_handoff = False
+        """Whether a leaver has handed off such data. The leaver may have been starting, with an old
+        directory, so the handoff does not end the search (`search.py`).
+        """
         self._goals: dict[str, CausalContext] = {}
         """The data of each ready member or directory. Any one of these goals is enough."""
 
@@ -41,6 +45,6 @@ class ClusterData:
 
     def wait_reason(self) -> str:
         """Return why this member must not become ready, or "" if it may."""
-        if self._bootstrap or self.is_complete():
+        if self._bootstrap or self.has_handoff or self.is_complete():
             return ""
         return "`bootstrap` is false, so it needs the data of a ready member"

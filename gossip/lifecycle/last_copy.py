@@ -36,11 +36,11 @@ class LastCopy:
         self._began_at = now
         self._ask_at = now
         self._addresses = self._reconnect.once_occupied_addresses()
-        self._reconnect.closed_ports.on_leave()
+        self._reconnect.closed_ports.on_leave(now)
 
     def awaits_successor(self, now: int) -> bool:
         """Return whether an address is still silent, and no member that stays has responded."""
-        if self._handoff.has_response or not self._handoff.may_extend(now):
+        if self._handoff.has_staying_member() or not self._handoff.may_extend(now):
             return False
         reconnect = self._reconnect
         of_leavers = {
@@ -57,7 +57,7 @@ class LastCopy:
 
     def ask(self, now: int) -> None:
         """Send join requests if they are due, and log the reason for a wait that is not brief."""
-        if now < self._ask_at:
+        if now < self._ask_at or not self.awaits_successor(now):
             return
         interval = self._timing.pull_delay
         waited = now - self._began_at

@@ -45,8 +45,8 @@ class Search:
         self.state = SearchState.IDLE
         """What this member awaits itself, as of the latest `update`."""
         self.reports: dict[str, int] = {}
-        """The `SearchState` of each member that awaits something. A failure does not end a report,
-        because the failure may be part of the same outage.
+        """The `SearchState` of each member that awaits something. A report outlasts its member,
+        whose failure or restart says nothing about the address that the member awaited.
         """
         self.has_unresolved_names: Callable[[], bool] = lambda: False
         """Returns whether a name among the seeds has never resolved. The driver may set this."""
@@ -68,7 +68,7 @@ class Search:
             self.reports.clear()
             self._timers.stop("vacancy")
             self._timers.stop("timeout")
-            self._reconnect.closed_ports.on_search_ended()
+            self._reconnect.closed_ports.is_searching = False
 
     def _check_vacancy(self, now: int) -> None:
         self._reconnect.check_vacancy(self._reconnect.silent_addresses())

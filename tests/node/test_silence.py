@@ -9,6 +9,7 @@ import trio
 from coterie import Config, Node
 from coterie.node import NodeError
 from coterie.node.network import error_queue
+from coterie.node.network.seeds import Resolver
 from coterie.sim import Faults
 from coterie.sim.app import SimulatedCluster
 from tests.node.simulated import (
@@ -129,6 +130,37 @@ async def test_directory_of_an_interrupted_search_is_no_stored_state():
         await start(cluster, "n1", ready_timeout=3)
         cluster.crash("n1")
         assert_unknown(await start(cluster, "n1", lose_disk=False))
+
+
+@pytest.mark.parametrize("bootstrap", [True, False])
+@pytest.mark.parametrize("leaver", [{"observer": True}, {"lose_disk": False}])
+@simulated
+async def test_leave_of_an_observer_or_a_starting_member_does_not_end_a_search(bootstrap, leaver):
+    async with SimulatedCluster(3) as cluster:
+        await write_on_first(cluster)
+        cluster.partition({"n0"})
+        node = await start(cluster, "n1", bootstrap=bootstrap, ready_timeout=0)
+        await start(cluster, "n2", bootstrap=True, join=["10.0.0.2"], **leaver)
+        cluster["n2"].map("m")["other"] = 1
+        await trio.sleep(2)
+        await cluster.leave("n2")
+        await trio.sleep(1)
+        assert_unknown(node)
+
+
+@simulated
+async def test_members_that_have_found_only_each_other_keep_resolving_their_seed(monkeypatch):
+    async def resolve(_self, _host):
+        if trio.current_time() < works_at:
+            raise socket.gaierror(socket.EAI_AGAIN, "temporary failure")
+        return [(("10.0.0.1", 0),)]
+
+    monkeypatch.setattr(Resolver, "_getaddrinfo", resolve)
+    async with SimulatedCluster(3) as cluster:
+        await write_on_first(cluster)
+        works_at = trio.current_time() + 5
+        await start(cluster, "n1", join=["seed.invalid", "10.0.0.2"], ready_timeout=0)
+        assert default(await start(cluster, "n2", ready_timeout=10)) == 500
 
 
 async def test_vacant_local_port_is_not_silent_without_icmp_errors(monkeypatch, autojump_clock):

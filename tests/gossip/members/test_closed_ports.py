@@ -1,5 +1,7 @@
 """Tests which ICMP errors end the silence of a join address."""
 
+import pytest
+
 from coterie.gossip import Address
 from coterie.gossip.members.reconnect import WellKnownPorts
 from tests.gossip.virtual_network import VirtualNetwork
@@ -36,3 +38,16 @@ def test_members_of_one_host_share_an_error():
     net.run(0.1)
     assert not first.lacks_initial_data
     assert not second.lacks_initial_data
+
+
+@pytest.mark.parametrize(
+    ("interval", "age", "is_valid"), [(1, 1, True), (1, 1.5, False), (0.3, 1, False), (5, 0, False)]
+)
+def test_leave_relies_on_earlier_errors_only_if_the_host_limits_its_rate(interval, age, is_valid):
+    net = VirtualNetwork()
+    peer = net.peer("n0", join=[SEED])
+    for seconds in (interval, age):
+        peer.report_port_unreachable(join_requests(net, peer)[0], net.now)
+        net.run(seconds)
+    peer.closed_ports.on_leave(net.now)
+    assert (SEED in peer.closed_ports.addresses) == is_valid
