@@ -6,6 +6,7 @@ prevent convergence. Nor do they apply to tombstones, so that a full store can a
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 
@@ -36,6 +37,10 @@ class WriteLimits:
     """
     excess: Callable[[], int] = lambda: 0
     """Returns how many bytes of dispensable data should be deleted even without a write."""
+    room: Callable[[float], float] = lambda _fill: math.inf
+    """Returns how many more bytes of shards fit within the given fraction of the size limits.
+    Dispensable data counts as free.
+    """
     unmeasured_bytes: int | None = None
     """An upper bound of the data that was added since the store's size was measured. Measuring
     costs more than a write, so `full` can skip it while this is small. None disables the count.

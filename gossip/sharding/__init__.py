@@ -9,6 +9,8 @@ Terms:
 * *Participant*: a member that has announced its sharding settings and its replicas.
 * *Preference list*: the ranking of the participants for one shard. The first few are the shard's
   holders.
+* *Postponed shard*: a shard that a member has no room for. The member remains a *preferred holder*,
+  but the next member in the preference list stands in as the holder.
 * *Originator*: the member whose application makes a sharded write, and sends it to an executor.
 * *Fence*: the lowest timestamp with which any attempt may have applied an atomic operation.
 * *Rebalancing round*: one comparison of some local replicas with those of other members, which
@@ -26,7 +28,8 @@ Reading order:
    RPCs use `requests`, `write_messages` and `fields`.
 3. Atomic operations: `operations`, `read_before_write` and `operation_history`.
 4. Moving data: `rebalancing`, and then the steps of its rounds: `round_planning`, `replica_lookup`,
-   `comparison`, `round_reports`, `catch_up`, `replica_handoff`, `transfer_urgency` and `transfers`.
+   `comparison`, `round_reports`, `catch_up`, `replica_handoff`, `transfer_urgency`, `transfers`
+   and `postponement`.
 5. Starting and stopping: `readiness`, `leave_progress` and `departures`.
 6. Maintenance: `expiry`, `erasure`, `snapshots` and `snapshot_format`.
 """

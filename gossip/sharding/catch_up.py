@@ -144,7 +144,7 @@ class CatchUp:
         """Return how long a holder waits before it fetches a shard from a complete replica."""
         replicas = self._replicas
         is_mostly_here = has_shard(replicas.once_complete | replicas.retained, shard_id)
-        if is_mostly_here or self._placement.is_any_leaving():
+        if is_mostly_here or round_.is_short_of_room or self._placement.is_any_leaving():
             return 0
         if round_.insufficient is None:
             round_.insufficient = self._find_insufficient(round_)

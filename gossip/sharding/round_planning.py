@@ -109,6 +109,10 @@ class RoundPlanner:
         replica.deferred_until = until
         replica.deferred_for = self._membership_key(absent)
 
+    def end_deferrals(self) -> None:
+        for replica in self._replicas.by_shard.values():
+            replica.deferred_until = 0
+
     def _other_participants(self) -> list[str]:
         return [name for name in self._placement.running if name != self._membership.me.name]
 

@@ -52,6 +52,8 @@ class Round:
     """The timestamp below which tombstones can be purged despite the absent members."""
     insufficient: int | None = None
     """A bitmap of the shards that the reports show to be insufficiently replicated, once needed."""
+    is_short_of_room: bool = False
+    """Whether new holders must catch up without delay, because some member lacks room."""
     kept: int = 0
     """A bitmap of the shards that this leaving member keeps even if all holders have them."""
 

@@ -19,6 +19,7 @@ from coterie.gossip.timing import SECOND
 
 from .fields import parse_array, parse_as, parse_contexts
 from .placement import Placement
+from .postponement import Postponement
 from .replicas import ShardReplicas
 from .requests import RequestType, Respond, ShardRequests
 from .shard_numbers import check_shard_id, has_shard
@@ -110,12 +111,14 @@ class Transfers:
         placement: Placement,
         replicas: ShardReplicas,
         requests: ShardRequests,
+        postponement: Postponement,
         on_finished: Callable[[int], None],
     ) -> None:
         self._membership = shared.membership
         self._placement = placement
         self._replicas = replicas
         self._requests = requests
+        self._postponement = postponement
         self._on_finished = on_finished
         self.moves: deque[Move] = deque()
         self.is_active = False
@@ -142,9 +145,11 @@ class Transfers:
             if moves[0].name != name or moves[0].is_push != is_push:
                 break
             batch.append(moves.popleft())
-        batch = [move for move in batch if move.shard in stored]
+        probed = 0 if is_push else self._postponement.shards
+        batch = [move for move in batch if move.shard in stored or has_shard(probed, move.shard)]
         if not is_push:
-            summaries = [stored[move.shard].shard.summary() for move in batch]
+            replicas = (stored.get(move.shard) for move in batch)
+            summaries = [b"" if each is None else each.shard.summary() for each in replicas]
             request = [RequestType.FETCH, [move.shard for move in batch], summaries]
         else:
             parts = self._encode([(move.shard, move.seen or CausalContext()) for move in batch])
@@ -166,7 +171,7 @@ class Transfers:
             self.moves = deque(move for move in self.moves if move.name != name)
         else:
             version = self._replicas.version
-            self._merge(response)
+            self._merge(part for part in response if self._postponement.admit(*part))
             was_push = not fetched
             if was_push or self._replicas.version != version:
                 self.progressed_at = now
@@ -185,7 +190,7 @@ class Transfers:
             (number, stored[number].shard, seen) for number, seen in wanted if number in stored
         )
 
-    def _merge(self, parts: ShardParts) -> None:
+    def _merge(self, parts: Iterable[tuple[int, MissingWrites]]) -> None:
         held = self._placement.assigned_shards(self._membership.me.name)
         for shard_id, data in parts:
             if has_shard(held, shard_id) or shard_id in self._replicas.by_shard:

@@ -153,6 +153,8 @@ class WriteReplicator:
         names = [name for name in preferred if name not in skipped]
         hosts = {placement.site_of(name).host for name in (me, *job.confirmed) if name in running}
         names.sort(key=lambda name: placement.sites[name].host in hosts)
+        # The originator may count on members that have postponed the shard.
+        names += [name for name in placement.postponed if name not in (*skipped, *preferred)]
         return placement.alive_first(names)[:count]
 
     def _replicate(self, job: ReplicationJob, names: list[str], now: int) -> None:

@@ -385,7 +385,7 @@ class Components:
         replicas = ShardReplicas(store.replica, store.clock, save_shard, self.lanes.writer)
         replicas.load(persistence.take_shards())
         self.rebalancer = Rebalancer(
-            shared, placement, replicas, requests, self.clock, self.losses.report
+            shared, placement, replicas, requests, store, self.clock, self.losses.report
         )
         self.shard_coordinator = ShardCoordinator(
             shared, self.rebalancer, requests, store, self.clock, persistence.when_durable

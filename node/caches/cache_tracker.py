@@ -261,6 +261,11 @@ class CacheTracker:
 
     # Eviction.
 
+    def count_evictable_bytes(self) -> int:
+        """Return the size of all entries that `free` may evict."""
+        caches = self._caches.values()
+        return sum(sum(cache.queue_bytes[self._protection_of(cache) + 1 :]) for cache in caches)
+
     def free(self, size: int, spared: Collection[bytes] = ()) -> int:
         """Evict a slice of unprotected entries of up to about `size` bytes, and return their size.
 

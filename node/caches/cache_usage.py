@@ -62,6 +62,8 @@ class CacheUsage:
 
         A value has the time of the last use, followed by the size in the low `SIZE_BITS` bits.
         """
+        self.queue_bytes = [0 for _ in Protection]
+        """The size of the entries in each of the `queues`."""
 
     def statistics(self) -> CacheStatistics:
         """Return the current figures."""
@@ -76,9 +78,11 @@ class CacheUsage:
 
     def update(self, key: bytes, writes: Entry) -> None:
         """Record that `key` now has `writes`. A write counts as a use."""
-        for queue in self.queues:
+        for index, queue in enumerate(self.queues):
             if key in queue:
-                self.bytes -= queue.pop(key) & SIZE_MASK
+                size = queue.pop(key) & SIZE_MASK
+                self.bytes -= size
+                self.queue_bytes[index] -= size
                 self.entries -= 1
         # Of concurrent writes, the latest decides whether the map has the key.
         payload = next((w[PAYLOAD] for w in writes if type(w[PAYLOAD]) is not Expired), DELETED)
@@ -95,6 +99,7 @@ class CacheUsage:
         self.queues[protection][key] = self._uses << SIZE_BITS | size
         self.entries += 1
         self.bytes += size
+        self.queue_bytes[protection] += size
 
     def promote(self, key: bytes, *, unless_recent: bool) -> bool:
         """Make `key` the most recently used. Return False if it was recent, and has not moved."""

@@ -30,6 +30,10 @@ def _placement(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "running members with shards", len(placement.running), scale.members
     yield "sites of members with shards", len(placement.sites), scale.members
     yield "shard assignments", len(placement._assignments), scale.members
+    yield "preferred shard assignments", len(placement._preferred), scale.members
+    yield "members with postponed shards", len(placement.postponed), scale.members
+    yield "declined shards", len(peer.rebalancer._postponement._declined), SHARDS
+    yield "shards with reserved room", len(peer.rebalancer._postponement._reserved), SHARDS
     yield "cached shard preference lists", len(placement._orders), SHARDS
     yield "cached lists of complete replicas", len(placement._complete_members), SHARDS
     yield "members that had shards", len(announcements.statuses), scale.keys + scale.updates

@@ -285,6 +285,9 @@ class ConvergenceChecker:
                 surplus = (stored & ~assigned).bit_count()
                 missing = (assigned & ~complete).bit_count()
                 yield f"{peer.name} has {surplus} surplus shards and is missing {missing}"
+            # The limits of simulated peers do not count shards, so every replica fits.
+            if peer.rebalancer.placement.postponed:
+                yield f"{peer.name} lists postponed shards although they fit"
         required = min(peers[0].rebalancer.placement.replication_factor, len(peers))
         tables = [peer.rebalancer.replicas.by_shard for peer in peers]
         for number in bit_positions(checked):
