@@ -3,7 +3,9 @@
 import pytest
 
 from coterie.crdt import CrdtError
+from coterie.gossip.counters.rights_return import RightsReturn
 from coterie.sim import Simulation
+from coterie.sim.invariants.heirs import unreturned_loans
 from coterie.sim.plans.timing_overrides import build_timing
 from tests.gossip.counters.readings import seats
 from tests.gossip.virtual_network import VirtualNetwork, address_of
@@ -31,6 +33,17 @@ def test_leaving_member_hands_off_its_rights():
     sim["n1"].bounded("stock").decrement(7)
     sim.run(2.0)
     assert sim["n2"].bounded("stock").value == 0
+
+
+def test_simulator_finds_a_loan_that_has_not_returned(monkeypatch):
+    monkeypatch.setattr(RightsReturn, "ask_owners", lambda *_: None)
+    sim = cluster_with_stock()
+    sim["n0"].leave()
+    sim.run(2.0)
+    sim["n0"].restart()
+    sim.run(3.0)
+    loans = unreturned_loans(sim["n2"].bounded("stock"), sim._driver.hosts)
+    assert [(heir.name, owner.name, amount) for heir, owner, amount in loans] == [("n1", "n0", 7)]
 
 
 def leave_before_readiness(**kwargs):
