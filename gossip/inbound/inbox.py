@@ -150,6 +150,7 @@ class Inbox:
                 # Large datagrams are only for one host. This one has passed a NAT or a proxy, and
                 # ignoring it makes the sender keep to the ordinary size.
                 return
+            self._membership.health.received_at = now
             reply_to = new_recipient((source, decoded.sender, key))
             # Remove the untrusted claims, such as a claim that would revive an expelled member.
             decoded = self._keys.filter_datagram(decoded, reply_to, now)

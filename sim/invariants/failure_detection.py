@@ -42,6 +42,9 @@ from coterie.sim.invariants.peer_state import ProcessId, process_id
 ROUNDING_TOLERANCE_NS = 1000
 """Tolerance for rounding differences between two computations of the same time."""
 
+MIN_WATCH_NS = 60 * SECOND
+"""How long a process must have repeated a probe before it may disregard its own pauses."""
+
 
 class TableSize(NamedTuple):
     """The size of a member table, from the time `since` on its process's own clock."""
@@ -193,6 +196,8 @@ class SuspicionsChecker:
         if host.boots == 1 and known_for < 4 * timing.probe_timeout_min // 5:
             detail = f"{claim.name} is suspected {known_for / SECOND:.3f} s after it joined"
             self._report(Rule.NO_EARLY_SUSPICION, host.name, now, detail)
+        if _watched_for(peer, claim, history) >= MIN_WATCH_NS:
+            return
         paused_for = history.latest_step - history.previous_step
         # A running process wakes for every probe, so a gap of two intervals indicates a pause.
         # `health.factor` is the local health multiplier of Lifeguard, which stretches the interval.
@@ -242,6 +247,8 @@ class SuspicionsChecker:
             detail = f"{summary}, too soon for {min_size} members"
             self._report(Rule.NO_EARLY_FAILURE, host.name, now, detail)
         elif timing.late and not host.service_time_ns:
+            if _watched_for(peer, claim, history) >= MIN_WATCH_NS:
+                return
             # The timeout is longest with a single accuser. A timer that fires much later than that
             # indicates a pause, during which the process could not receive a refutation.
             longest = suspicion_timeout(timing, max_size, 1, max_size)
@@ -263,6 +270,12 @@ class SuspicionsChecker:
         accusers = {name for name, _ in case.accusers}
         declarers = self._declarers.get((claim.name, claim.epoch, claim.incarnation), ())
         return any(len(accusers | {declarer}) >= needed for declarer in declarers)
+
+
+def _watched_for(peer: Peer, claim: Claim, history: StepHistory) -> int:
+    """Return for how long a process had repeated a probe of `claim` before its latest step."""
+    watch = peer.components.prober._silence_watch._watches.get(claim.name)
+    return 0 if watch is None else history.previous_step - watch.began
 
 
 def _count_icmp_errors(case: Case) -> int:

@@ -26,6 +26,7 @@ from coterie.gossip.probing.prober import (
     MAX_RELAYED_PROBES,
     MAX_SUSPECT_PROBES,
 )
+from coterie.gossip.probing.silence_watch import MAX_WATCHES
 from coterie.sim.invariants.bounds.scale import Scale, Size
 
 
@@ -83,6 +84,7 @@ def _probes(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "name conflict challenges", len(prober._challenges), MAX_CHALLENGES
     yield "pending probes", len(prober._pending), MAX_EXTRA_PROBES + 1
     yield "probes without a direct ack", len(prober._late), MAX_LATE_PROBES
+    yield "watches of silent members", len(prober._silence_watch._watches), MAX_WATCHES
     yield (
         "probes recorded for ICMP errors",
         len(peer.components.icmp_errors._sent),
