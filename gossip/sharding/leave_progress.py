@@ -111,7 +111,15 @@ class LeaveProgress:
         return any(
             self._replicas.by_shard[shard_id].size.entries
             and others.isdisjoint(placement.complete_replica_members(shard_id))
+            and not self._may_be_on_failed_member(self._replicas.by_shard[shard_id])
             for shard_id in self.endangered_shards()
+        )
+
+    def _may_be_on_failed_member(self, replica: ShardReplica) -> bool:
+        """Return whether a member has confirmed `replica`, and may only have been cut off since."""
+        return replica.confirmed_version >= replica.written_version and any(
+            replica.confirmed_by.get(member.name) == member.epoch and not member.refused
+            for member in self._membership.failed()
         )
 
     def retain_confirmed_replicas(self) -> None:
