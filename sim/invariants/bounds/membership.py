@@ -129,6 +129,8 @@ def _joins(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "awaited addresses", len(reconnect._join_deadlines), 2 * scale.members
     yield "once occupied addresses", len(reconnect._once_occupied), 2 * scale.members
     yield "closed ports", len(reconnect.closed_ports.addresses), 2 * scale.members
+    yield "ports closed before a leave", len(peer.closed_ports._before_leave), 2 * scale.members
+    yield "hosts with closed ports", len(peer.closed_ports._hosts), 2 * scale.members
     yield "recorded join requests", len(reconnect.closed_ports._requests), MAX_RECORDED_REQUESTS
     yield "hosts that cannot decrypt", len(reconnect._decrypt_failure_hosts), 2 * scale.members
     yield "addresses of other clusters", len(reconnect._shared_port_addresses), 2 * scale.members
@@ -181,6 +183,8 @@ def _graceful_leave(peer: Peer, scale: Scale) -> Iterator[Size]:
     succession = peer.components.succession
     leave = peer.components.leave
     yield "declining successors", len(succession._declined), scale.members
+    yield "members that responded to polls", len(leave._handoff._responders), scale.members
+    yield "addresses of possible successors", len(leave._last_copy._addresses), 2 * scale.members
     yield "known leavers", len(leave._handoff._leavers), scale.members
     yield "polled handoff recipients", len(leave._handoff._polled_at), scale.members
     yield "contexts of handoff recipients", len(leave._handoff._confirmed), scale.members
