@@ -22,8 +22,13 @@ class LeaveOutage(Scenario):
     @staticmethod
     def adjust_setup(setup: Setup, variant: str, random: Random) -> Setup:
         # Each of a leaver's waits, for data, shards and a successor, can hide a bug in the others.
+        # A leaver with a disk does not wait for silent join addresses first.
+        if variant in ("noticed", "only shards"):
+            setup = replace(setup, has_disks=True, has_fixed_names=False)
         if variant == "only shards":
-            return replace(setup, uses_shards=True, uses_counters=False, has_disks=False)
+            return replace(setup, uses_shards=True, uses_counters=False)
+        if variant == "noticed":
+            return replace(setup, hosts=random.choice([2, 3]), uses_shards=False)
         return replace(
             setup,
             hosts=random.choice([2, 3, 3]),
