@@ -66,6 +66,13 @@ class Shards(Workload):
             return
         timeline, table, began = self._timeline, process.node.sharded(NAME), current_time()
         self._writes[key].append(write := Write(process, value, began, math.inf, ttl))
+        if value is None:
+            # The members keep no tombstone for a member that has left and restarted unseen (A5).
+            write.may_lose_to = [
+                put
+                for put in self._writes[key]
+                if put.writer is not process and timeline.is_stranded(put.writer, began)
+            ]
         self._busy_keys.add(key)
         try:
             if value is None:
