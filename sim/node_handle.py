@@ -183,6 +183,8 @@ class Handle(NamedValues):
         peer, driver, host = self._unpaused_peer(), self._driver, self._host
         behavior = QueryBehavior(nanoseconds(think, "think"), decline)
         timeout_ns = nanoseconds(timeout, "timeout")
+        if isinstance(only, str) and only:
+            only = [only]
         names = tuple(map(driver.member_of, only))
         patterns = {"zone": zone} if zone else None
         query_filter = where(names=names, patterns=patterns) if names or zone else None

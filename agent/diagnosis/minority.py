@@ -3,12 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 
-from coterie.gossip import QuorumView
 from coterie.node import Node, internal_api
 
 
-def find_minority(node: Node, unresponsive: Iterable[str]) -> QuorumView | None:
+@dataclass(frozen=True, slots=True)
+class Minority:
+    """The fields of a `QuorumView`. The view itself would be false, like the result None."""
+
+    state: str
+    present: int
+    expected: int
+    missing: tuple[str, ...]
+
+
+def find_minority(node: Node, unresponsive: Iterable[str]) -> Minority | None:
     """Return the view of `node` if it reaches at most half of the expected members, or else None.
 
     `Node.quorum` is too slow for an operator: an isolated member takes many seconds to declare the
@@ -22,4 +32,4 @@ def find_minority(node: Node, unresponsive: Iterable[str]) -> QuorumView | None:
     if 2 * present > quorum.expected or not quorum.expected:
         return None
     missing = tuple(sorted({*quorum.missing, *silent}))
-    return QuorumView("minority", present, quorum.expected, missing)
+    return Minority("minority", present, quorum.expected, missing)

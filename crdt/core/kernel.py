@@ -155,6 +155,8 @@ class Kernel:
         )
         self.replica_of: Callable[[str], str] = lambda name: name
         """Resolves a name to a replica. In a cluster, applications refer to members by name."""
+        self.last_replica_of: Callable[[str], str] = lambda name: name
+        """Resolves a name for a read, so it accepts a stopped member and never raises."""
         self.confirm_absence: Callable[[str | bytes], None] = lambda _: None
         """Called with a missing key before a default is written. A starting node raises."""
         self.lanes: LaneWriter | None = None

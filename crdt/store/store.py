@@ -193,6 +193,7 @@ class Store(TrackingKernel):
         check_reader: Callable[[], None] | None = None,
         confirm_absence: Callable[[str | bytes], None] | None = None,
         replica_of: Callable[[str], str] | None = None,
+        last_replica_of: Callable[[str], str] | None = None,
         frozen_error: Callable[[str], Exception] | None = None,
     ) -> None:
         """Replace the given callbacks, and keep the others. No callback may modify the store.
@@ -203,6 +204,7 @@ class Store(TrackingKernel):
             check_reader: Called before a read of the key index. It may raise to reject a thread.
             confirm_absence: Called with a missing key before `setdefault` writes. It may raise.
             replica_of: Returns the replica ID for a member's name, for `BoundedCounter.transfer`.
+            last_replica_of: Does the same for `BoundedCounter.rights_of`, and must not raise.
             frozen_error: Builds the exception for a write after `freeze`, from its message.
         """
         self.on_write = on_write or self.on_write
@@ -210,6 +212,7 @@ class Store(TrackingKernel):
         self.check_reader = check_reader or self.check_reader
         self.confirm_absence = confirm_absence or self.confirm_absence
         self.replica_of = replica_of or self.replica_of
+        self.last_replica_of = last_replica_of or self.last_replica_of
         self.frozen_error = frozen_error or self.frozen_error
 
     def track(self, prefixes: tuple[bytes, ...], on_change: Callable[[bytes], None]) -> None:

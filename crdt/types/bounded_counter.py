@@ -161,10 +161,16 @@ class BoundedCounter(Counter):
     @property
     def rights(self) -> int:
         """The amount that this replica may subtract or transfer."""
-        return self.rights_of(self.replica)
+        return self._rights_of(self.replica)
 
     def rights_of(self, replica: str) -> int:
-        """Return the rights of `replica`, as far as this replica knows."""
+        """Return the rights of `replica`, as far as this replica knows.
+
+        In a cluster, `replica` can also be the name of a member, even of one that has failed.
+        """
+        return self._rights_of(self._kernel.last_replica_of(replica))
+
+    def _rights_of(self, replica: str) -> int:
         return max(0, self._sum(replica))
 
     @property
@@ -255,7 +261,7 @@ class BoundedCounter(Counter):
 
         If `owner` is given, the rights that are not on loan yet become a loan of `owner`.
         """
-        rights = min(self.rights_of(replica), limit)
+        rights = min(self._rights_of(replica), limit)
         if not rights or heir == replica:
             return self._change([])
         key = replica.encode()

@@ -173,6 +173,11 @@ class QuotaResumption:
         record, settings = self._record, (self._membership.me.name, self._quotas.names)
         return record if record and (record.name, record.expected) == settings else None
 
+    def missing_acceptors(self) -> list[str]:
+        """Return the members that must still agree before the saved quotas can be resumed."""
+        record = self._usable_record()
+        return [] if record is None else sorted(set(record.acceptors).difference(self._agreed))
+
     def run_pending(self, now: int) -> None:
         """Confirm the clock and reserve the record, once this member's name is settled."""
         if not self._shared.readiness.ready:

@@ -331,7 +331,7 @@ class CounterRights:
         for replica in self._predecessors_in(counter):
             counter._keep_promises(replica)
         for replica in self._predecessors_in(counter):
-            if counter.rights_of(replica):
+            if counter._rights_of(replica):
                 counter._hand_over(replica, counter.replica, self._owner_of(replica))
 
     def _predecessors_in(self, counter: BoundedCounter) -> list[str]:
@@ -383,6 +383,13 @@ class CounterRights:
             # For backward compatibility, applications may also name a replica directly.
             return name
         raise CrdtError(f"cannot transfer rights: no running member is named {name!r}")
+
+    def last_replica_of(self, name: str) -> str:
+        """Return the latest replica of the member `name`, or `name` if there is no such member."""
+        if name == self._membership.me.name:
+            return self._store.replica
+        claim = self._membership.last_claim(name)
+        return replica_name(claim.extensions) if claim is not None and claim.extensions else name
 
     def _listed(self) -> set[str]:
         """Return the replicas of the members that are listed and did not leave."""

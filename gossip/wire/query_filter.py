@@ -55,13 +55,15 @@ def where(
     """Create a query filter. A member must meet all of the given criteria.
 
     Args:
-        names: If not empty, the member must have one of these names.
+        names: If not empty, the member must have one of these names. A string is one name.
         tags: Tags that must have exactly these values.
         patterns: Tags that must match these glob patterns, with `*` and `?` as wildcards.
 
     Raises:
         ValueError: The filter is too large, or contains an invalid name or a non-string.
     """
+    if isinstance(names, str) and names:
+        names = [names]
     equal = [Condition(key, False, text) for key, text in (tags or {}).items()]  # noqa: FBT003
     globs = [Condition(key, True, text) for key, text in (patterns or {}).items()]  # noqa: FBT003
     selection = Where(tuple(names), tuple(equal + globs))

@@ -326,7 +326,9 @@ class Components:
             ),
         )
         self.rights = CounterRights(shared, store, maps, self.rpc, self.persistence.when_durable)
-        store.set_callbacks(replica_of=self.rights.replica_of)
+        store.set_callbacks(
+            replica_of=self.rights.replica_of, last_replica_of=self.rights.last_replica_of
+        )
         self.succession = Succession(
             shared,
             self.rpc,

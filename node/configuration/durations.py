@@ -32,20 +32,22 @@ def setting_seconds(setting: float | str | timedelta) -> float:
     return duration_seconds(setting) if isinstance(setting, str) else float(to_seconds(setting))
 
 
-def check_timeout(timeout: float | timedelta) -> float:
-    """Return `timeout` in seconds. Call this before any change.
+def check_timeout(timeout: float | timedelta | None) -> float:
+    """Return `timeout` in seconds, or `math.inf` for None. Call this before any change.
 
     Raises:
-        TypeError: `timeout` is neither a number nor a `timedelta`.
-        ValueError: `timeout` is not finite.
+        TypeError: `timeout` is not a number, a `timedelta` or None.
+        ValueError: `timeout` is NaN or minus infinity.
     """
+    if timeout is None:
+        return math.inf
     timeout = to_seconds(timeout)
     try:
-        is_finite = math.isfinite(timeout)
+        is_valid = math.isfinite(timeout) or timeout == math.inf
     except TypeError:
         raise TypeError(f"timeout must be a number of seconds, got {timeout!r}") from None
-    if not is_finite:
-        raise ValueError(f"timeout must be a finite number of seconds, got {timeout!r}")
+    if not is_valid:
+        raise ValueError(f"timeout must be a number of seconds, got {timeout!r}")
     return timeout
 
 

@@ -140,6 +140,7 @@ async def leadership(
     node: HasRuntime[HandleRuntime], name: str, *, majority: bool
 ) -> AsyncIterator[Term]:
     """Run the block as the leader, under trio."""
+    await trio.lowlevel.checkpoint()
     term: Term | None = None
     with trio.CancelScope() as scope:
         candidate = Candidate(node, name, majority=majority, lost=scope.cancel)

@@ -13,8 +13,8 @@ from coterie.crdt.core.mutation_lock import REJECT_IF_REENTRANT, mutator
 from coterie.crdt.core.values import element_to_key, pack
 from coterie.gossip.wire.messages import KEY_BYTES
 from coterie.node.concurrency.node_lock import reads, uninterrupted
-from coterie.node.configuration.durations import NS, to_seconds
-from coterie.node.coordination.handles import Handle, HandleRuntime
+from coterie.node.configuration.durations import NS, check_timeout, to_seconds
+from coterie.node.coordination.handles import CLOSED_POLL_SECONDS, Handle, HandleRuntime
 from coterie.node.peer_clock import clock
 
 MIN_WINDOW_SECONDS = 0.1
@@ -60,6 +60,7 @@ class LimiterBase(Handle):
                 f"per must be from {MIN_WINDOW_SECONDS} to {MAX_WINDOW_SECONDS} seconds, got {per}"
             )
         super().__init__(runtime)
+        self._name = name
         self._rate = rate
         self._stats_key = name, rate, per
         self._window_ns = round(per * NS)
@@ -191,19 +192,28 @@ class ExactLimiterBase(LimiterBase):
             self._record(n, admitted=admitted)
         return admitted
 
-    async def _borrow(self, key: Any, n: int, timeout: float | timedelta) -> bool:
+    async def _borrow(self, key: Any, n: int, timeout: float | timedelta | None) -> bool:
         """Try to borrow quota from other members. This must run in the node's thread."""
+        timeout = check_timeout(timeout)
         runtime = self._runtime()
         decided = trio.Event()
-        shares = self._peer().exact_limits
+        peer = self._peer()
+        shares = peer.exact_limits
         key = self._hash_key(key)
         hit = runtime.apply(shares.hit, key, self._window_ns, self._rate, n, clock(), decided.set)
         try:
-            with trio.move_on_after(to_seconds(timeout)):
-                await decided.wait()
+            with trio.move_on_after(timeout):
+                while True:
+                    with trio.move_on_after(CLOSED_POLL_SECONDS):
+                        await decided.wait()
+                    # A node that has left runs no timers, so it would never decide the hit.
+                    if decided.is_set() or peer.phase == "left":
+                        break
         finally:
             shares.cancel(hit)
         self._record(n, admitted=hit.admitted is True)
+        if not hit.admitted:
+            runtime.quota_warnings.on_rejected(peer, self._name, self._window_ns, clock())
         return hit.admitted is True
 
     @reads
@@ -219,7 +229,9 @@ class ExactLimiter(ExactLimiterBase):
     Each member has a share of the quota, and borrows from other members when its share runs out.
     """
 
-    async def hit(self, key: Any = "", n: int = 1, *, timeout: float | timedelta = 1.0) -> bool:
+    async def hit(
+        self, key: Any = "", n: int = 1, *, timeout: float | timedelta | None = 1.0
+    ) -> bool:
         """Try to consume `n` units of the quota for `key`.
 
         Returns:

@@ -27,6 +27,9 @@ class Erasure:
     waiting: tuple[str, ...]
     """The names of the absent members, and of the members that could not wipe the data."""
 
+    def __bool__(self) -> bool:
+        return self.complete
+
 
 class ErasureRequest(NamedTuple):
     """The payload of a query for confirmations. The field order is on the wire."""

@@ -18,7 +18,9 @@ OTHER = "other"
 RETIRED_EVENTS = frozenset({"host_agent.waiting", "http.not_copied"})
 """Event names of earlier releases, which must not be reused."""
 
-USER_FIELDS = frozenset({"command", "mistake", "output", "question", "service", "target", "topic"})
+USER_FIELDS = frozenset(
+    {"command", "limiter", "mistake", "output", "question", "service", "target", "topic"}
+)
 """Fields that may contain user data. `coterie debug` omits them."""
 
 

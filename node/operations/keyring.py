@@ -72,6 +72,7 @@ class Keys(Handle):
     async def list(self) -> list[Secret]:
         """Return the valid secrets. The list is empty if the cluster has no secret."""
         keys = self._peer().keys
+        await trio.lowlevel.checkpoint()
         if not keys.ring.version and not self._runtime().config.secret_bytes:
             return []
         settings = await self._configured_secrets(keys)
@@ -83,7 +84,7 @@ class Keys(Handle):
         ]
 
     async def add(
-        self, secret: str | bytes, *, timeout: float | timedelta = CONFIRM_TIMEOUT_SECONDS
+        self, secret: str | bytes, *, timeout: float | timedelta | None = CONFIRM_TIMEOUT_SECONDS
     ) -> str:
         """Add `secret` to the keyring, so that members can also join with it.
 
@@ -123,7 +124,7 @@ class Keys(Handle):
         id: str,  # noqa: A002
         force: bool = False,
         *,
-        timeout: float | timedelta = CONFIRM_TIMEOUT_SECONDS,
+        timeout: float | timedelta | None = CONFIRM_TIMEOUT_SECONDS,
     ) -> None:
         """Remove a secret from the keyring, so that members can no longer join with it.
 
@@ -178,10 +179,12 @@ class Keys(Handle):
         secret: str | bytes,
         *,
         force: bool = False,
-        timeout: float | timedelta = CONFIRM_TIMEOUT_SECONDS,
+        timeout: float | timedelta | None = CONFIRM_TIMEOUT_SECONDS,
     ) -> builtins.list[str]:
         """Expel members and rotate the secret. See `Node.expel`."""
         timeout = check_timeout(timeout)
+        if isinstance(names, str):
+            names = [names]
         for name in names:
             if not isinstance(name, str):
                 raise TypeError(
@@ -300,8 +303,11 @@ class Keys(Handle):
             SyncTimeout: Some members did not confirm within `timeout` seconds.
         """
         runtime = self._runtime()
+        await trio.lowlevel.checkpoint()
         with trio.move_on_after(max(0, timeout)):
             while is_in_effect() and keys.unsynced_members():
+                # A node that has left receives no confirmations, so raise `NodeClosed`.
+                runtime.active_peer()
                 await runtime.driver.wait_for_datagrams(POLL_SECONDS)
         if not is_in_effect():
             problem = "the secrets were changed concurrently"

@@ -47,6 +47,14 @@ class Tags(MutableMapping[str, str]):
         set_tags(self._runtime(), tags)
         return result
 
+    def _assign(self, tags: Mapping[str, str]) -> None:
+        """Replace all tags. The copy comes first, because `tags` may be this mapping."""
+        self._store(checked_tags(tags))
+
+    @mutator(if_reentrant=None)
+    def _store(self, tags: dict[str, str]) -> None:
+        set_tags(self._runtime(), tags)
+
     def __getitem__(self, key: str) -> str:
         return self._copy()[key]
 

@@ -138,3 +138,19 @@ def test_truncated_response_of_a_proxy_raises(method, rest):
         with pytest.raises(AgentUnreachableError, match="cut off"):
             list(method(client, "metrics"))
         thread.join()
+
+
+def test_assigned_agent_and_timeout_take_effect() -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        Client(url(silent), timeout=3600) as client,
+    ):
+        client.timeout = 0.01
+        with pytest.raises(AgentUnreachableError, match="no response"):
+            client.get("v1", "status")
+        client.timeout = 60
+        client.agent = url(listener)
+        thread = serve_once(listener, http_response(b"{}"))
+        assert client.get("v1", "status") == {}
+        thread.join()

@@ -119,7 +119,7 @@ async def test_unresponsive_join_address_is_logged(caplog, monkeypatch):
 async def test_invalid_keyring_call_changes_nothing():
     async with Node(Config(name="a", bind="127.0.0.1:0", secret=new_secret())) as node:
         before, keys = await node.keys.list(), node.keys
-        for timeout in ("1", None, float("inf")):
+        for timeout in ("1", float("nan"), float("-inf")):
             with pytest.raises((TypeError, ValueError), match="number of seconds"):
                 await keys.add(new_secret(), timeout=timeout)
             with pytest.raises((TypeError, ValueError), match="number of seconds"):

@@ -153,7 +153,7 @@ async def test_output_updates_are_rate_limited_unless_the_status_changes():
         ({"port": "80"}, "number"),
         ({"address": "http://10.0.0.1"}, "invalid service address"),
         ({"address": "10.0.0.1:80"}, "as `port`"),
-        ({"tags": "v1"}, "list of strings"),
+        ({"tags": 1}, "list of strings"),
         ({"tags": ["x" * 4000] * 2 + [str(n) + "x" * 4000 for n in range(4)]}, "characters"),
         ({"meta": {"a": 1}}, "string"),
         ({"weight": 0}, "weight"),

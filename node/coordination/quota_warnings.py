@@ -1,0 +1,61 @@
+"""Logs why an exact limiter has no quota, because `hit` returns the same False as at the limit."""
+
+from __future__ import annotations
+
+import logging
+from datetime import UTC, datetime
+
+from coterie.gossip import Peer
+from coterie.gossip.diagnostics.operator_warnings import MAX_WARNINGS, REPEAT_INTERVAL_NS
+from coterie.node.configuration.durations import NS
+from coterie.node.logs.events import log_event
+
+log = logging.getLogger("coterie")
+
+
+class QuotaWarnings:
+    """Warns once per limiter and reason in each `REPEAT_INTERVAL_NS`."""
+
+    def __init__(self) -> None:
+        self._logged: set[tuple[str, int, str]] = set()
+        self._repeat_at = 0
+
+    def on_rejected(self, peer: Peer, limiter: str, window_ns: int, now: int) -> None:
+        """Log a warning if this member has no quota at all in the current window."""
+        quotas = peer.components.quotas
+        index = peer.store.clock.wall() // window_ns
+        if not quotas.is_refused((window_ns, index)):
+            return
+        if now >= self._repeat_at:
+            self._logged.clear()
+            self._repeat_at = now + REPEAT_INTERVAL_NS
+        reason = _reason(peer, index * window_ns)
+        key = (limiter, window_ns, reason)
+        if key in self._logged or len(self._logged) >= MAX_WARNINGS:
+            return
+        self._logged.add(key)
+        last_index = max(index, quotas.embargo_end() // window_ns)
+        until = datetime.fromtimestamp((last_index + 1) * window_ns / NS, UTC)
+        log.warning(
+            "the exact limiter %r has no quota at this member, and rejects every hit for which it"
+            " cannot borrow quota: %s; this applies until %s, or longer if a majority of"
+            " `expected` is not running three seconds before that",
+            limiter,
+            reason,
+            until.isoformat(),
+            extra=log_event("limiter.no_quota", "limiter", "reason", "until"),
+        )
+
+
+def _reason(peer: Peer, window_begin: int) -> str:
+    if not peer.components.quotas.is_under_embargo(window_begin):
+        return (
+            "no majority has granted the quota, because members are unreachable, have started"
+            " during this window, or differ in their clocks or in `expected`"
+        )
+    if missing := peer.components.quota_resumption.missing_acceptors():
+        return (
+            "the quota from before the restart is unusable unless these members return and confirm"
+            f" the restart: {', '.join(missing)}"
+        )
+    return "this is the first window of a new cluster, or after a restart without saved quota"
