@@ -75,6 +75,10 @@ def test_every_call_that_waits_yields_and_needs_no_time_limit(cls, timeout, tmp_
         arguments = valid_arguments(handle, name)
         if "timeout" in arguments:
             arguments["timeout"] = timeout
+        if name == "query" and timeout == math.inf:
+            with pytest.raises(ValueError, match="pass None"):
+                await done(invoke(handle, name, arguments))
+            return
         result = await done(invoke(handle, name, arguments))
         if name == "items":
             assert not (list(result) if cls is BlockingNode else [each async for each in result])
