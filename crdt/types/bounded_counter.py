@@ -326,6 +326,13 @@ class BoundedCounter(Counter):
                 row = row.with_transfer(account.holder, amount)
         self._write(self._prefix + key, tuple(row.with_loans(changes)))
 
+    def _awaits_return(self, owner: str) -> bool:
+        """Return whether another replica holds rights of `owner`, or has promised rights here."""
+        holders = (name for name in self.replicas() if name != self.replica)
+        return self._promised_to(self.replica) > 0 or any(
+            self._sum(Account(holder, owner)) > 0 and self.rights_of(holder) for holder in holders
+        )
+
     def _needs_heir(self, replica: str) -> bool:
         """Return whether `replica` has rights, including the rights that it has promised."""
         return self._sum(replica) + self._promised_by(replica) > 0

@@ -35,6 +35,7 @@ from coterie.crdt import BoundedCounter, CrdtError, Store
 from coterie.crdt.core.expiry import MAX_TTL_SECONDS
 from coterie.crdt.core.keys import encode_component, encode_key
 from coterie.crdt.core.paths import leaf_type
+from coterie.gossip.counters.return_wait import ReturnWait
 from coterie.gossip.counters.rights_return import RightsReturn
 from coterie.gossip.identity import directory_id
 from coterie.gossip.member import Claim, State, has_disk, replica_name
@@ -98,6 +99,7 @@ class CounterRights:
         self.awaited_counters: set[bytes] = set()
         """The prefixes of the counters in which rights are promised to an adopted replica."""
         self.returns = RightsReturn(shared, rpc, self._revisit, when_saved)
+        self.return_wait = ReturnWait(shared)
         store.queues.enable_changed_rights()
 
     @property
@@ -194,6 +196,12 @@ class CounterRights:
         """Become the heir of earlier replicas of this data directory."""
         self._adopted |= dict.fromkeys(replicas, THIS_DIRECTORY)
         self._update_inherited()
+
+    def await_returns(self) -> None:
+        """Start the wait for lent rights, unless no member is running that could return them."""
+        if self._membership.full_others():
+            values = islice(self._store.values_of_type(BoundedCounter), MAX_BLOCKING_SCAN_VALUES)
+            self.return_wait.start(value for value in values if value is not None)
 
     def inherit_from(self, removed: Claim) -> None:
         """Become the heir of a member that an operator has forced to leave."""

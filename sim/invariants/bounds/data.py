@@ -8,6 +8,7 @@ from coterie.crdt.store.compaction import MAX_COMPACTED_SEGMENTS
 from coterie.crdt.store.short_context import MAX_COLLECTED_KEYS
 from coterie.crdt.store.store import MAX_BASELINES
 from coterie.gossip import Peer
+from coterie.gossip.counters.rights import MAX_BLOCKING_SCAN_VALUES
 from coterie.gossip.member import MAX_MEMBERS
 from coterie.gossip.replication.baselines import MAX_DEFERRED_MESSAGES
 from coterie.gossip.replication.lag import MAX_LAG_SAMPLES
@@ -115,6 +116,7 @@ def _counters(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "heirs of replicas", len(rights._heirs), scale.replicas
     yield "owners of borrowed rights", len(rights.returns._lent), scale.replicas
     yield "offers to return rights", len(rights.returns._asking), scale.replicas
+    yield "counters with lent rights", len(rights.return_wait._counters), MAX_BLOCKING_SCAN_VALUES
     yield "counter lane requests", len(lanes._requests), MAX_CACHED_RESPONSES
 
 

@@ -78,6 +78,23 @@ def test_only_unspent_rights_return_through_a_chain_of_heirs(spent, returned, di
     assert rights_after(net, 12) == {"n0": returned, "n2": 170 - spent - returned}
 
 
+@pytest.mark.parametrize("names", [["n0"], ["n0", "n1"], list(SHARES)], ids="-".join)
+def test_member_has_its_rights_as_soon_as_it_is_ready(names):
+    net = shop()
+    for name in names:
+        stop(net, name)
+    for name in names:
+        start(net, name)
+    net.until(lambda: net.peers["n0"].readiness.ready, 15)
+    assert seats(net.peers["n0"]).rights == SHARES["n0"]
+
+
+def test_member_becomes_ready_although_its_heir_returns_nothing():
+    net = shop()
+    stall_return(net)
+    assert net.peers["n0"].readiness.ready
+
+
 def test_explicit_transfer_to_the_heir_does_not_return():
     net = shop()
     seats(net.peers["n0"]).transfer(3, "n1")
