@@ -2,6 +2,7 @@
 
 import os
 import re
+from unittest.mock import patch
 
 import pytest
 
@@ -92,3 +93,28 @@ def test_token_new_prints_entry_to_stdout_and_secret_to_stderr(tmp_path, capsys)
     assert "cannot have a prefix" in run_failing(
         capsys, 2, "token", "new", "--scope", "admin", "--prefix", "x"
     )
+
+
+@pytest.mark.parametrize("rest", [b"new = {", b"# revoked", b"\xff\xff\xff"])
+def test_last_token_is_revoked_unless_the_file_is_empty(tmp_path, rest):
+    file = tmp_path / "tokens"
+    secret, token = generate_token("read")
+    file.write_text(token.line())
+    tokens = TokenFile(file)
+    file.write_bytes(rest)
+    assert tokens.find(secret) is None
+
+
+def test_failed_read_rejects_tokens_and_is_retried(tmp_path, caplog):
+    file = tmp_path / "tokens"
+    _, removed = generate_token("read")
+    _, kept = generate_token("read")
+    file.write_text(f"{removed.line()}\n{kept.line()}")
+    tokens = TokenFile(file)
+    file.write_text(kept.line())
+    with patch("coterie.agent.access.tokens.read_text", side_effect=OSError("too many files")):
+        assert not tokens.has(removed)
+        assert not tokens.has(kept)
+    assert caplog.text.count("too many files") == 1
+    assert tokens.has(kept)
+    assert not tokens.has(removed)
