@@ -26,13 +26,14 @@ from __future__ import annotations
 
 import os
 import socket
+import stat
 import struct
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from glob import glob
-from itertools import chain
+from itertools import chain, filterfalse
 from pathlib import Path
 
 from coterie.adapters.host_agent.settings import digest
@@ -46,10 +47,14 @@ from coterie.node.local_group.runtime_dirs import (
     network_namespace,
 )
 from coterie.node.storage.file_owners import open_private
+from coterie.node.storage.foreign_files import is_foreign
 from coterie.node.unix import fcntl
 
 SOCKET, AGENT_LOCK, START_LOCK, WORKERS = "sock", "lock", "start", "workers-"
 SERVICE, STOPPED, SNAPSHOT = "service", "stopped", "snapshot"
+
+FORMATS = {AGENT_LOCK: rb"[0-9a-f]{8,}", SNAPSHOT: rb"coterie backup .*"}
+"""The contents of each kind of regular file that is not empty."""
 
 MAX_SOCKET_PATH_BYTES = 100
 
@@ -101,9 +106,20 @@ def paths_for(
     return own + (paths_of(application, kind) if is_main else [])
 
 
+def is_users_file(path: Path) -> bool:
+    """Return whether `path` has the name of an agent's file, but may be a file of the user."""
+    kind = path.suffix.removeprefix(".").replace("partial", SNAPSHOT)
+    try:
+        if kind == SOCKET:
+            return not stat.S_ISSOCK(path.lstat().st_mode)
+        return path.name.startswith("agent-") and is_foreign(path, FORMATS.get(kind, b""))
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError)
+
+
 def touch(paths: list[Path]) -> None:
     """Create or modify the files at `paths`, where that is possible."""
-    for path in paths:
+    for path in filterfalse(is_users_file, paths):
         with suppress(OSError), open(path, "ab", opener=open_unless_link) as file:
             os.utime(file.fileno())
 
@@ -130,7 +146,7 @@ def seconds_since_touch(paths: list[Path]) -> float:
 
 def remove(paths: list[Path]) -> None:
     """Delete the files at `paths`, where that is possible."""
-    for path in paths:
+    for path in filterfalse(is_users_file, paths):
         with suppress(OSError):
             path.unlink()
 
@@ -252,9 +268,10 @@ class OpenFile:
         return True
 
     def write(self, content: bytes) -> None:
-        """Overwrite the start of the file, unless the disk is full."""
+        """Overwrite the start of the file, unless the disk is full or the file is the user's."""
         with suppress(OSError):
-            os.pwrite(self._descriptor, content, 0)
+            if not is_users_file(self.path):
+                os.pwrite(self._descriptor, content, 0)
 
     def close(self) -> None:
         """Close the descriptor. A forked child that has inherited it keeps the lock."""
@@ -326,7 +343,7 @@ class WorkerLocks:
             # An exclusive lock is granted only if no worker holds its shared lock.
             if file.flock(fcntl.LOCK_EX):
                 if file.is_current:
-                    file.path.unlink(missing_ok=True)
+                    remove([file.path])
                 self._files.pop(identity).close()
         return {file.path.name.rpartition(WORKERS)[2] for file in self._files.values()}
 

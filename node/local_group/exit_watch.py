@@ -14,6 +14,7 @@ start.
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -157,6 +158,8 @@ def _remove_stale_pipes(directory: Path) -> None:
     """Remove the pipes left behind by killed processes."""
     for name in _pipe_names(directory):
         with suppress(FileNotFoundError):
+            if not stat.S_ISFIFO((directory / name).lstat().st_mode):
+                continue
             fd = _open_if_alive(directory / name)
             if fd is None:
                 (directory / name).unlink()
@@ -167,7 +170,7 @@ def _remove_stale_pipes(directory: Path) -> None:
 def _open_if_alive(path: Path) -> int | None:
     """Open a pipe for reading. Returns None if the pipe has no writer."""
     fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
-    if _has_writer(fd):
+    if stat.S_ISFIFO(os.fstat(fd).st_mode) and _has_writer(fd):
         return fd
     os.close(fd)
     return None

@@ -13,6 +13,7 @@ the plaintext in a free block when a disk key is added, and would fail on a full
 
 from __future__ import annotations
 
+import os
 import sqlite3
 import struct
 from collections.abc import AsyncIterator, Sequence
@@ -21,13 +22,23 @@ from pathlib import Path
 
 import trio
 
+from coterie.gossip.wire.envelope import NONCE_BYTES
 from coterie.node.concurrency.node_lock import uninterrupted
 from coterie.node.configuration.key_derivation import as_key
 from coterie.node.configuration.user_files import read_bytes
-from coterie.node.local_group.slots import STARTUP_LOCK_TIMEOUT_SECONDS, LockDirectory, Secret
-from coterie.node.storage.encryption import DiskKey, find_key
+from coterie.node.local_group.slots import (
+    STARTUP_LOCK_TIMEOUT_SECONDS,
+    LockDirectory,
+    Secret,
+    is_held,
+)
+from coterie.node.storage.encryption import MIN_CIPHERTEXT_BYTES, DiskKey, find_key
+from coterie.node.storage.foreign_files import is_foreign
 
 SECRETS_FILE = "secrets"
+FALLBACK_FILE = "coterie-secrets"
+"""The name of the file if `SECRETS_FILE` is a file of the user."""
+
 FILE_BYTES = 512
 HEADER = struct.Struct(">IH")
 RECORD = struct.Struct(">q44s")
@@ -36,12 +47,44 @@ MAX_FORMER_SECRETS = 7
 """The file has room for the oldest secret, and for this many of the newest."""
 
 
+def has_saved_secrets(path: Path) -> bool:
+    """Return whether `path` is a file in this module's format, under any disk key."""
+    content = _read(path)
+    if len(content) != FILE_BYTES:
+        return False
+    key_id, size = HEADER.unpack_from(content)
+    overhead = NONCE_BYTES + MIN_CIPHERTEXT_BYTES if key_id else 0
+    padding = content[HEADER.size + size :]
+    return size > overhead and (size - overhead) % RECORD.size == 0 and set(padding) == {0}
+
+
+def _read(path: Path) -> bytes:
+    with suppress(OSError):
+        # Opening a pipe would block the node.
+        if path.is_file():
+            return read_bytes(path, FILE_BYTES)
+    return b""
+
+
+def _choose_file(directory: Path) -> Path:
+    """Return the file in `directory` that has the secrets, or that should receive them."""
+    usual = directory / SECRETS_FILE
+    fallback = directory / FALLBACK_FILE
+    is_free = not os.path.lexists(usual)
+    with suppress(OSError):
+        # An empty file is the user's, unless another process has locked it in order to fill it.
+        is_free = is_free or (not is_foreign(usual) and is_held(usual))
+    if has_saved_secrets(usual) or (is_free and not has_saved_secrets(fallback)):
+        return usual
+    return fallback
+
+
 @uninterrupted
 class SavedSecrets:
     """The file with the generated secrets in the data directory `directory`."""
 
     def __init__(self, directory: Path, disk_secrets: Sequence[bytes]) -> None:
-        self.path = directory / SECRETS_FILE
+        self.path = _choose_file(directory)
         self._directory = LockDirectory(directory)
         self._keys = [*map(DiskKey, disk_secrets)]
         self._key_id = self._keys[0].id if self._keys else 0
@@ -53,12 +96,12 @@ class SavedSecrets:
 
     @property
     def exists(self) -> bool:
-        return bool(self._read())
+        return has_saved_secrets(self.path)
 
     @property
     def needs_update(self) -> bool:
         """Whether the last `update` has failed, or another process has changed the file since."""
-        return self.error is not None or self._read() != self._content
+        return self.error is not None or _read(_choose_file(self.path.parent)) != self._content
 
     def add(self, *secrets: Secret) -> None:
         """Add `secrets`. Call this inside `update`."""
@@ -77,15 +120,18 @@ class SavedSecrets:
         outdated keys, and would undo a rotation.
         """
         self.error = None
+        self.path = _choose_file(self.path.parent)
         try:
             try:
                 # Containers that share only the data directory have separate startup locks.
                 deadline = trio.current_time() + STARTUP_LOCK_TIMEOUT_SECONDS
-                if not await self._directory.wait_for_lock(SECRETS_FILE, deadline):
+                if not await self._directory.wait_for_lock(self.path.name, deadline):
                     raise TimeoutError("another process has locked the file")
+                if is_foreign(self.path) and not self.exists:
+                    raise FileExistsError("the file belongs to another program")
             except OSError as error:
                 self.error = error
-            self._content = self._read()
+            self._content = _read(self.path)
             key_id, saved = self._decode()
             self.add(*saved or ())
             yield
@@ -94,11 +140,6 @@ class SavedSecrets:
                 self._save()
         finally:
             self._directory.release()
-
-    def _read(self) -> bytes:
-        with suppress(OSError):
-            return read_bytes(self.path)
-        return b""
 
     def _decode(self) -> tuple[int, list[Secret] | None]:
         """Return the ID of the file's disk key, and the secrets, or None if they are unreadable."""
@@ -117,8 +158,8 @@ class SavedSecrets:
             (records,) = filter(None, self._keys[0].seal({b"": records}).values())
         content = (HEADER.pack(self._key_id, len(records)) + records).ljust(FILE_BYTES, b"\0")
         try:
-            self._directory.write(SECRETS_FILE, content)
-            self._directory.sync(SECRETS_FILE)
+            self._directory.write(self.path.name, content)
+            self._directory.sync(self.path.name)
             self._content = content
         except OSError as error:
             self.error = error

@@ -20,6 +20,8 @@ from pathlib import Path
 from coterie.node.storage import checksum
 from coterie.node.storage.checksum import Checksum
 from coterie.node.storage.encryption import DiskKey
+from coterie.node.storage.files import LEGACY_FORMAT
+from coterie.node.storage.foreign_files import is_foreign
 from coterie.node.storage.records import (
     IN_USE_KEY,
     INSERT,
@@ -50,7 +52,7 @@ def read_and_migrate(
 
 def encrypt_legacy_database(path: Path, keys: Sequence[DiskKey]) -> None:
     """Migrate the copy of the database that is kept for a downgrade to 0.1.0, if it exists."""
-    if keys and path.exists():
+    if keys and path.exists() and not is_foreign(path, LEGACY_FORMAT):
         with closing(sqlite3.connect(path, isolation_level=None)) as database:
             if not _is_migrated(database, keys[0]):
                 read_and_migrate(database, file_id_of(path), keys)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import sqlite3
 import struct
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -12,6 +12,7 @@ from typing import IO, NamedTuple
 from coterie.node.storage.checksum import TornCopyError
 from coterie.node.storage.encryption import DiskKey, MissingKeyError, find_key
 from coterie.node.storage.file_owners import open_private
+from coterie.node.storage.foreign_files import is_foreign
 from coterie.node.storage.remedies import (
     start_error,
 )
@@ -30,6 +31,18 @@ SQLITE_MAGIC = b"SQLite format 3\0"
 
 LEGACY_DATABASE_FILE = "state-0.1.0.db"
 """A copy of the database as release 0.1.0 left it, kept to allow a downgrade."""
+
+LEGACY_FORMAT = SQLITE_MAGIC + rb".*records\s*\(key BLOB PRIMARY KEY.*|\0+"
+"""The first page has the schema, or is still blank if the copy was interrupted."""
+
+SQLITE_FORMATS = {
+    # On some file systems of macOS, SQLite writes the first byte of a new database separately.
+    DATABASE_FILE: SQLITE_MAGIC + rb"|S\Z",
+    WAL_FILE: rb"\x37\x7f\x06",
+    JOURNAL_FILE: rb"\xd9\xd5\x05",
+    SHM_FILE: rb"\x18\xe2\x2d",
+}
+"""How each of SQLite's files starts, unless it starts with a zero byte."""
 
 open_databases: set[Path] = set()
 """The databases that this process has open. They must not be opened directly: closing any other
@@ -105,6 +118,14 @@ def read_header(directory: Path) -> Header:
     return Header()
 
 
+def check_formats(directory: Path) -> None:
+    """Raise `sqlite3.DatabaseError` for a file of the user that SQLite would replace or delete."""
+    for name, start in SQLITE_FORMATS.items():
+        path = directory / name
+        if path.is_file() and is_foreign(path.resolve(), rb"(%b|\0).*" % start):
+            raise sqlite3.DatabaseError(f"{name}: file is not a database")
+
+
 def check_wal(directory: Path) -> bool:
     """Return whether the WAL exists.
 
@@ -130,13 +151,11 @@ def is_directory_in_use(directory: Path) -> bool:
 
 
 def make_private(directory: Path) -> None:
-    """Restrict the database files, which hold the member's signing key, to the current user.
-
-    SQLite would create the database world-readable, and it gives the WAL the same mode.
-    """
-    os.close(open_private(str(directory / DATABASE_FILE), os.O_RDWR | os.O_CREAT))
-    for name in (DATABASE_FILE, WAL_FILE, JOURNAL_FILE, SHM_FILE, LOCK_FILE, LEGACY_DATABASE_FILE):
+    """Restrict the database files, which hold the member's signing key, to the current user."""
+    unchecked = {LOCK_FILE: b"", LEGACY_DATABASE_FILE: LEGACY_FORMAT}
+    for name in (*SQLITE_FORMATS, *unchecked):
         # Files that belong to another user cannot be changed.
         with suppress(FileNotFoundError, PermissionError):
             path = directory / name
-            path.chmod(path.stat().st_mode & 0o700)
+            if name not in unchecked or not is_foreign(path, unchecked[name]):
+                path.chmod(path.stat().st_mode & 0o700)

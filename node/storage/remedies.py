@@ -10,11 +10,16 @@ from coterie.node.errors import StartError
 from coterie.node.storage.checksum import TornCopyError
 from coterie.node.storage.encryption import MissingKeyError
 
-REMEDY_NEW_DIRECTORY = "use a new data_dir: the other members still have the data"
+REMEDY_NEW_DIRECTORY = (
+    "use a new data_dir if other members or a backup have the data, and keep this directory"
+)
 REMEDY_DISK_SPACE = "check the free space and health of the disk, then restart"
 REMEDY_PERMISSIONS = "use a directory that this user can write to"
-REMEDY_RESTORE = "restore a copy made while the node was stopped, or one from `coterie backup`"
-REMEDY_TORN_COPY = f"{REMEDY_RESTORE}, or use an empty data_dir"
+REMEDY_RESTORE = (
+    "restore a file from `coterie backup`, or a copy made while the node was stopped if no other"
+    " member runs on that copy"
+)
+REMEDY_TORN_COPY = f"{REMEDY_RESTORE}; or {REMEDY_NEW_DIRECTORY}"
 
 REMEDIES = {
     sqlite3.SQLITE_CORRUPT: f"{REMEDY_NEW_DIRECTORY}; or {REMEDY_RESTORE}",

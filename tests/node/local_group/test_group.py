@@ -259,7 +259,7 @@ async def test_stuck_startup_lock_does_not_block_other_processes(application):
 
 
 @pytest.mark.parametrize("content", [b"", b"WuJXyg0o2cYRq"])
-async def test_incomplete_secret_is_regenerated(application, content):
+async def test_group_agrees_on_a_secret_if_the_file_has_none(application, content):
     async with Node(local(application, "a")):
         pass
     files = [
@@ -269,7 +269,7 @@ async def test_incomplete_secret_is_regenerated(application, content):
         file.write_bytes(content)
     async with Node(local(application, "a")) as a, Node(local(application, "b")) as b:
         await wait_until_joined(a, b)
-        assert {file.read_bytes().strip() for file in files} == {a.config.secret}
+        assert {file.read_bytes().strip() for file in files} == {content or a.config.secret}
 
 
 async def test_node_with_private_data_dir_recovers_its_data_in_a_different_slot(

@@ -99,10 +99,27 @@ async def test_file_keeps_the_oldest_and_the_newest_secrets_in_one_sector(tmp_pa
     assert saved.path.stat().st_size == FILE_BYTES
 
 
-@pytest.mark.parametrize("content", [b"", b"\0\0\0\0\0\5short", b"\xff" * FILE_BYTES])
-async def test_damaged_file_is_replaced(application, tmp_path, content):
-    (tmp_path / SECRETS_FILE).write_bytes(content)
+@pytest.mark.parametrize(
+    "content",
+    [b"", b"\0\0\0\0\0\5short", b"\xff" * FILE_BYTES, bytes(FILE_BYTES), b"x" * 600],
+    ids=["empty", "short", "same size", "zeros", "long"],
+)
+async def test_secret_is_saved_beside_a_file_of_the_user(application, tmp_path, content):
+    file = tmp_path / SECRETS_FILE
+    file.write_bytes(content)
+    secret = await boot(application, tmp_path)
+    await boot(application, tmp_path, secret=OLD_KEY, disk_key=NEW_KEY)
+    assert not has_plaintext(tmp_path, secret)
+    assert file.read_bytes() == content
+    file.unlink()
+    assert await boot(application, tmp_path, disk_key=NEW_KEY) == secret
+
+
+@pytest.mark.parametrize("create", [os.mkdir, os.mkfifo, lambda path: path.symlink_to("absent")])
+async def test_secret_is_saved_beside_a_special_file(application, tmp_path, create):
+    create(tmp_path / SECRETS_FILE)
     assert await boot(application, tmp_path) == await boot(application, tmp_path)
+    assert not (tmp_path / SECRETS_FILE).is_file()
 
 
 @pytest.mark.parametrize("obstacle", ["full disk", "paused process"])
@@ -112,7 +129,7 @@ async def test_secret_is_saved_when_an_obstacle_ends(
     write = LockDirectory.write
 
     def fail(self, name, content):
-        if name == SECRETS_FILE:
+        if name.endswith(SECRETS_FILE):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         write(self, name, content)
 

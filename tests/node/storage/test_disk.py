@@ -324,9 +324,9 @@ def insert_text_record(path):
 @pytest.mark.parametrize(
     ("break_database", "remedy"),
     [
-        (corrupt_pages, "malformed.*use a new data_dir: the other members still have the data"),
+        (corrupt_pages, "malformed.*use a new data_dir if other members or a backup have"),
         (lambda path: (path / "state.db").write_text("x" * 9999), "not a database.*use a new data"),
-        (create_wrong_schema, "no such column.*use a new data_dir"),
+        (create_wrong_schema, "belongs to another program.*use a new data_dir"),
         (create_foreign_database, "belongs to another program.*use a new data_dir"),
         (insert_text_record, "is not bytes.*use a new data_dir"),
         (lambda path: (path / "state.db").mkdir(), "directory that this user can write to"),
