@@ -118,7 +118,7 @@ def misspelled_variable_warnings() -> Iterator[str]:
     """
     for variable in os.environ:
         if variable.startswith("COTERIE_") and variable not in CLI_VARIABLES:
-            hint = did_you_mean(variable, CLI_VARIABLES, 0.9)
+            hint = did_you_mean(variable, CLI_VARIABLES)
             if hint:
                 yield f"{variable} has no effect{hint}"
 

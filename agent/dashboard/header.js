@@ -66,6 +66,7 @@ export function LossNotice({ losses, application }) {
   const command = formatCommand(application, ["force-leave", ...losses.slice(0, MAX_LISTED_LOSSES)]);
   return html`<section class="notice" role="alert">
     <h2>Data was lost with ${formatList(losses, MAX_LISTED_LOSSES)}</h2>
-    <p>Entries may be missing. Restore a backup, then dismiss this report with <code>${command}</code></p>
+    <p>Restore a backup of this cluster if entries are missing. Only if these members are listed as alive
+      or have stopped permanently, dismiss this report with <code>${command}</code></p>
   </section>`;
 }

@@ -121,7 +121,8 @@ export class MemberDialog extends Component {
           onBlur=${() => this.setState({ confirming: false })}>
           ${confirming ? `Yes, ${member.name} will not return` : "Force leave"}
         </button>
-        <span class="soft">The cluster will stop waiting for this member.</span>
+        <span class="soft">Use this only if the member has stopped permanently. If it is merely cut off,
+          its bounded-counter rights can be spent twice.</span>
       </footer>`}
     <//>`;
   }

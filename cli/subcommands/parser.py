@@ -20,17 +20,18 @@ EXIT_USAGE = 2
 """The exit code for an invalid command line."""
 
 FOREIGN_NAMES = {
-    "members": "ls list nodes ps",
+    "members": "ls list nodes peers ps",
     "services": "catalog maint",
     "names": "keys ls list",
-    "info": "status inspect ping health cluster",
-    "agent": "start run server",
-    "leave": "stop",
+    "info": "status stats inspect ping health cluster",
+    "agent": "start run serve server",
+    "join": "meet",
+    "leave": "stop shutdown",
     "monitor": "log logs",
     "event": "publish broadcast emit trigger",
     "events": "watch subscribe",
     "map": "kv",
-    "map get": "get",
+    "map get": "get read",
     "map put": "put",
     "config check": "validate",
     "kill -HUP PID, or systemctl reload coterie": "reload",
@@ -40,11 +41,11 @@ FOREIGN_NAMES = {
     "decrement": "decr",
     "get": "ls list show keys members smembers values",
     "put": "set",
-    "remove": "rm",
-    "delete": "del rm unset",
+    "remove": "rm del delete",
+    "delete": "del rm remove unset",
     "drop": "del rm delete",
     "backup": "dump export snapshot",
-    "restore": "import",
+    "restore": "import load",
     "-o json": "--json --format -format",
     "--agent": "--host --url --server --address --addr --endpoint --endpoints -http-addr -rpc-addr",
     "--token-file": "--token",
@@ -189,18 +190,23 @@ class RootParser(Parser):
         return formatter.format_help()
 
 
-def did_you_mean(word: str, known: Sequence[str], cutoff: float = 0.6) -> str:
+def did_you_mean(word: str, known: Sequence[str]) -> str:
     """Return a " (did you mean X?)" hint for `word`, or "" if nothing in `known` is close.
 
-    Names from other tools (`FOREIGN_NAMES`) take precedence over similar spellings. `cutoff` is the
-    minimum similarity, from 0 to 1.
+    Names from other tools take precedence over similar spellings.
     """
-    from difflib import get_close_matches
+    from coterie.node.configuration.suggestions import correct_typo, translate_setting
 
     matches = [name for name, foreign in FOREIGN_NAMES.items() if word in foreign.split()]
     # The suggestion for `reload` is a shell command, which is valid wherever the word appears.
     matches = [name for name in matches if name.split()[0] in (*known, "kill")]
-    matches += get_close_matches(word, known, 1, cutoff)
+    if word.startswith("-") and (setting := translate_setting(word)):
+        flag = "--" + setting.replace("_", "-")
+        # A secret is passed as a file, and a repeatable flag has a singular name.
+        flags = [name for name in (flag, f"{flag}-file", flag.removesuffix("s")) if name in known]
+        matches = flags + matches
+    if correction := correct_typo(word, known):
+        matches.append(correction)
     return f" (did you mean {matches[0]}?)" if matches else ""
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncGenerator
 from functools import partial
 from typing import BinaryIO
@@ -12,13 +13,25 @@ from coterie.gossip.restore.options import RestoreOptions
 from coterie.node.backup import backup
 from coterie.node.backup.restore import Restored, restore_backup
 from coterie.node.context import NodeContext
+from coterie.node.logs.events import log_event
 from coterie.node.peer_clock import clock
+
+log = logging.getLogger("coterie")
 
 
 @trio.lowlevel.enable_ki_protection
 def backup_contents(node: NodeContext, *, sharded: bool) -> AsyncGenerator[bytes, None]:
     """Return a generator of the blocks of a backup file."""
     peer = node.active_peer()
+    quorum = peer.quorum
+    # The counts show a minority sooner than the state does.
+    if quorum.expected and 2 * quorum.present <= quorum.expected:
+        log.warning(
+            "taking a backup in a minority (%d of %d members), so it may lack recent writes",
+            quorum.present,
+            quorum.expected,
+            extra=log_event("data.minority_backup", "present", "expected"),
+        )
     node.apply(peer.rate_counters.publish_held)
     peer.store.set_callbacks(on_change=node.subscribers.watchers.notice)
     keys = _backup_keys(node)

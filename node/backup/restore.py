@@ -46,7 +46,7 @@ bytes to every data message until some member fills it.
 MAX_LISTED_NAMES = 5
 
 TRUSTED_RESTORE_HINT = "call `Node.restore` in a program that trusts the file"
-ALLOW_REMOVALS_HINT = "pass --allow-removals (allow_removals=True)"
+ALLOW_REMOVALS_HINT = "pass --allow-removals (allow_removals=True) if you want those removals"
 
 
 class Restored(NamedTuple):

@@ -213,7 +213,8 @@ class ShardRestore:
             return CopiesUnreachable(
                 problem,
                 why=f"some shards are waiting for {', '.join(awaited)}",
-                remedy=f"restart these members, or run `coterie force-leave {' '.join(awaited)}`",
+                remedy="reconnect or restart these members; only if they have stopped permanently,"
+                f" run `coterie force-leave {' '.join(awaited)}`",
             )
         return CopiesUnreachable(
             problem,

@@ -271,7 +271,7 @@ async def test_majority_is_advised_to_force_all_failed_members_to_leave(monkeypa
     monkeypatch.setattr("coterie.gossip.roster.Roster.failed", lambda _: ["two", "three"])
     async with Node(config("one")) as one:
         (finding,) = [f for f in (await examine(one))["findings"] if f["check"] == "members"]
-    assert finding["remedy"].endswith("run `coterie force-leave --all-failed`")
+    assert finding["remedy"].endswith("stopped permanently, run `coterie force-leave --all-failed`")
 
 
 async def test_logged_warning_is_reported_with_its_age():
@@ -351,3 +351,17 @@ async def test_disk_is_checked_if_no_thread_can_start(tmp_path, monkeypatch):
     async with Node(config("one", data_dir=tmp_path)) as one:
         monkeypatch.setattr(trio.to_thread, "run_sync", fail)
         assert "disk_sync" in (await examine(one))["measured"]
+
+
+async def test_overspent_bounded_counter_is_reported():
+    async with Node(config("one")) as node:
+        serve_stats(node)
+        stock = node.bounded("stock")
+        stock.increment(10)
+        stock.decrement(10)
+        assert await findings_of(node, "data.overspent") == []
+        # This is the row of an heir that has spent seven of the same rights.
+        stock._write(stock._prefix + b"heir", (0, 7, ()))
+        (finding,) = await findings_of(node, "data.overspent")
+        assert finding.endswith("'stock' by 7")
+        assert stock.value == 0

@@ -120,6 +120,7 @@ def test_check_exits_with_1_on_warnings(
     assert capsys.readouterr().err == ""
     for typo, hint in (
         ("DATADIR", "did you mean COTERIE_DATA_DIR?"),
+        ("SEEDS", "did you mean COTERIE_JOIN?"),
         ("JION", "did you mean COTERIE_JOIN?"),
         ("BNID", "did you mean COTERIE_BIND?"),
         ("TAG", "'tags' has no environment variable"),

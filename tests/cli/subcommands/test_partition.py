@@ -79,3 +79,12 @@ def test_wait_timeout_names_the_members_that_were_not_compared(capsys, monkeypat
     monkeypatch.setattr("coterie.agent.client.Client.get", lambda _, __, path: responses[path])
     arguments = "wait", "--for", "converged", "--timeout", "0s", "--agent", "unix:unused"
     assert "; could not compare with b, exited; try:" in run_failing(capsys, 1, *arguments)
+
+
+@pytest.mark.parametrize("expected", [1, 2])
+def test_backup_warns_only_in_a_minority(capsys, tmp_path, expected):
+    with agents_with_options("a", "--expected", str(expected)) as (agent,):
+        assert run("backup", str(tmp_path / "backup"), "--agent", agent.http) == 0
+        assert ("in a minority" in capsys.readouterr().err) == (expected == 2)
+        run("doctor", "--agent", agent.http)
+        assert ("data.minority_backup" in capsys.readouterr().out) == (expected == 2)

@@ -51,9 +51,10 @@ def test_member_that_left_with_shards_is_reported_until_it_is_forced_to_leave(
     waited = run_failing(capsys, 1, "wait", "--for", "shards", "--timeout", "1s")
     assert "shards are under-replicated" in waited
     assert run("doctor") == 1
-    assert "waiting for b; try: restart these members, or run `coterie force-leave b`" in (
-        capsys.readouterr().out
-    )
+    assert (
+        "waiting for b; try: reconnect or restart these members; only if they have stopped"
+        " permanently, run `coterie force-leave b`"
+    ) in (capsys.readouterr().out)
     assert "--skip-sharded" in run_failing(capsys, 1, "backup", str(tmp_path / "partial"))
     assert not [*tmp_path.glob("*partial*")]
     run_reporting(capsys, "backup", "--skip-sharded", str(tmp_path / "partial"))

@@ -452,3 +452,13 @@ def test_file_error_names_the_mistake(tmp_path, text, message):
 def test_two_wildcards_of_one_family_are_rejected():
     with pytest.raises(ConfigError, match="two addresses of the same family"):
         Config(bind="0.0.0.0:1,0.0.0.0:2", secret="between us")
+
+
+@pytest.mark.parametrize(
+    ("guess", "remedy"),
+    [("peers", "use join"), ("port", "use bind"), ("max_members", ""), ("timeout", "")],
+)
+def test_guessed_setting_gets_the_intended_name_or_none(guess, remedy):
+    with pytest.raises(ConfigError) as caught:
+        Config(**{guess: "x"})
+    assert caught.value.remedy == remedy
