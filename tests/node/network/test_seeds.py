@@ -6,6 +6,7 @@ import logging
 import os
 import socket
 import threading
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -169,7 +170,7 @@ async def test_hanging_lookups_do_not_use_the_default_thread_pool(
     servers = NameServers(monkeypatch)
     join = [f"web-{number}.test" for number in range(60)]
     with trio.fail_after(10):
-        async with Node(config("lonely", join=join, data_dir=tmp_path)) as node:
+        async with Node(config("lonely", join=join, data_dir=tmp_path, ready_timeout=0)) as node:
             assert trio.to_thread.current_default_thread_limiter().borrowed_tokens == 0
             for _ in range(3):
                 node.counter("visits").increment()
@@ -294,7 +295,7 @@ async def test_node_does_not_join_its_own_address(
 
     def isolated(settings):
         """Return a node that sends nothing to the address outside this host."""
-        node = Node(settings)
+        node = Node(replace(settings, ready_timeout=0))
         node._runtime.blocked.update(Address("192.0.2.77", each) for each in (port, 1))
         return node
 
@@ -309,7 +310,7 @@ async def test_node_does_not_join_its_own_address(
 
 
 async def test_lookup_result_is_ignored_after_leaving(resolver: Resolver) -> None:
-    async with Node(config("gone", join=["a.test"])) as node:
+    async with Node(config("gone", join=["a.test"], ready_timeout=0)) as node:
         await node.leave()
         node._runtime.joins.join_resolved(seeds.ResolvedSeeds(addresses_of("127.0.0.1"), []))
         assert join_addresses(node) == []

@@ -166,7 +166,7 @@ ADVERTISE_PROGRAM = """
     from coterie.node import Config, Node
 
     async def advertised(bind, join):
-        config = Config(name="a", bind=bind, join=join, secret="s")
+        config = Config(name="a", bind=bind, join=join, secret="s", ready_timeout=0)
         async with Node(config) as node:
             return str(node.address)
 
@@ -242,7 +242,8 @@ def test_loopback_member_warns_about_remote_seeds():
         logging.getLogger("coterie").addHandler(handler)
 
         async def join():
-            async with Node(Config(name="a", bind="127.0.0.1:7847", join=["10.9.0.6:7847"])):
+            config = Config(bind="127.0.0.1:7847", join=["10.9.0.6:7847"], ready_timeout=0)
+            async with Node(config):
                 pass
 
         trio.run(join)
@@ -268,7 +269,7 @@ def test_node_warns_once_when_its_address_is_removed():
             handler = logging.Handler()
             handler.emit = lambda record: (messages.append(record.getMessage()), found.set())
             logging.getLogger("coterie").addHandler(handler)
-            settings = {"bind": "10.9.0.5:7847", "join": ["10.9.0.6:7847"]}
+            settings = {"bind": "10.9.0.5:7847", "join": ["10.9.0.6:7847"], "ready_timeout": 0}
             async with Node(Config(name="a", secret=new_secret(), **settings)):
                 subprocess.run("ip address del 10.9.0.5/24 dev one".split(), check=True)
                 with trio.move_on_after(20):
