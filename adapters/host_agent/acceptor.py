@@ -349,7 +349,7 @@ def _bind(path: Path) -> Listener:
     sock = socket.socket(socket.AF_UNIX)
     try:
         # The caller holds the agent's lock, so an existing socket belongs to a dead agent.
-        path.unlink(missing_ok=True)
+        files.remove([path])
         # On Linux, the file gets this mode. Elsewhere, all sockets are in private directories.
         if sys.platform == "linux":
             os.fchmod(sock.fileno(), 0o600)

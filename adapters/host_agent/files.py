@@ -112,7 +112,7 @@ def is_users_file(path: Path) -> bool:
     try:
         if kind == SOCKET:
             return not stat.S_ISSOCK(path.lstat().st_mode)
-        return path.name.startswith("agent-") and is_foreign(path, FORMATS.get(kind, b""))
+        return is_foreign(path, FORMATS.get(kind, b""))
     except OSError as error:
         return not isinstance(error, FileNotFoundError)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import shutil
 import tempfile
 from contextlib import suppress
@@ -15,7 +16,11 @@ from coterie.adapters.host_agent.launch import Launch
 from coterie.adapters.host_agent.protocol import monotonic
 from coterie.node import BlockingNode, NodeError, internal_api
 from coterie.node.configuration.user_files import read_bytes
+from coterie.node.local_group.saved_secrets import FALLBACK_FILE, SECRETS_FILE, has_saved_secrets
+from coterie.node.local_group.shared_data_dir import LOCK_FORMAT, SCAN_LOCK
 from coterie.node.logs.events import log_event
+from coterie.node.storage.files import LOCK_FILE, SQLITE_FORMATS
+from coterie.node.storage.foreign_files import is_foreign
 
 log = logging.getLogger("coterie")
 
@@ -45,6 +50,8 @@ def leave_snapshot(application: str, snapshot: BinaryIO, *, may_use_disk: bool) 
             break
         partial = path.with_suffix(".partial")
         try:
+            if files.is_users_file(path) or files.is_users_file(partial):
+                raise FileExistsError(f"{path} or {partial} belongs to another program")
             with open(partial, "wb", opener=files.open_unless_link) as file:
                 snapshot.seek(0)
                 shutil.copyfileobj(snapshot, file)
@@ -84,6 +91,7 @@ def _pair_path(data_dir: str, member_id: str) -> Path:
 
 def merge_left_snapshot(node: BlockingNode, paths: list[Path]) -> list[Path]:
     """Merge the snapshot that `leave_snapshot` has left at `paths`, and return what to delete."""
+    paths = [path for path in paths if not files.is_users_file(path)]
     if (path := next(filter(os.path.exists, paths), None)) is None:
         return []
     try:
@@ -97,6 +105,22 @@ def merge_left_snapshot(node: BlockingNode, paths: list[Path]) -> list[Path]:
         event = log_event("host_agent.data_lost", "reason")
         log.error("cannot take over the data of the previous agent: %s", error, extra=event)
     return paths
+
+
+def _remove_if_own(path: Path) -> None:
+    """Delete a new entry of the data directory, unless the application has created it."""
+    name = path.name
+    if re.fullmatch(r"agent-[0-9a-f]+\.(sock|lock|start|service|paired)", name):
+        files.remove([path])
+    elif name in (SECRETS_FILE, FALLBACK_FILE) and has_saved_secrets(path):
+        path.unlink()
+    elif name == SCAN_LOCK or re.fullmatch(r"\d+\.lock", name):
+        if not is_foreign(path, LOCK_FORMAT):
+            path.unlink()
+    elif name.isdecimal() and (path / LOCK_FILE).exists():
+        for file in (*SQLITE_FORMATS, LOCK_FILE):
+            (path / file).unlink(missing_ok=True)
+        path.rmdir()
 
 
 class DataDirectory:
@@ -128,9 +152,9 @@ class DataDirectory:
         """
         names = self._names() - (self._first_names or set())
         if self.was_empty and sum(name.removesuffix(".lock").isdecimal() for name in names) <= 2:
-            for path in (self._path / name for name in names):
-                shutil.rmtree(path, ignore_errors=True)
-                files.remove([path])
+            for name in names:
+                with suppress(OSError):
+                    _remove_if_own(self._path / name)
             for directory in reversed(self._created):
                 with suppress(OSError):
                     os.rmdir(directory)

@@ -267,7 +267,10 @@ class Keys(Handle):
         learns of the change.
         """
         if keys.was_expelled:
-            remedy = "repeat this on another member, and give this member an empty data directory"
+            remedy = (
+                "repeat this on another member, and give this member an empty data directory"
+                " if other members have its data"
+            )
             raise NodeError("this member was expelled earlier", remedy=remedy)
         runtime = self._runtime()
         if runtime.disk is not None:

@@ -99,7 +99,7 @@ def create_peer(
         raise StartError(
             f"the state in {str(config.data_dir)!r} cannot be read",
             why=str(error),
-            remedy="use another data_dir; the other members still have the data",
+            remedy="use another data_dir if other members or a backup have the data",
         ) from None
 
     peer.components.rights_recovery.accepts_returns = not options.is_recovering

@@ -45,6 +45,7 @@ def test_show_prints_each_setting_with_its_source(
 
 
 SAMPLE_VALUES = {
+    "bootstrap": "false",
     **dict.fromkeys(("name", "cluster", "application", "data_dir", "audit"), "sample"),
     **dict.fromkeys(("http_cert", "http_key", "http_client_ca", "http_tokens"), "sample"),
     **dict.fromkeys(
