@@ -13,8 +13,8 @@ from __future__ import annotations
 
 import logging
 import os
+import select
 import socket
-import struct
 import sys
 import time
 from collections import deque
@@ -29,7 +29,7 @@ from typing import Any, NamedTuple
 
 from coterie.adapters.host_agent import files
 from coterie.adapters.host_agent.commit_queue import CommitQueue
-from coterie.adapters.host_agent.protocol import RECEIVE_BYTES, Channel, monotonic
+from coterie.adapters.host_agent.protocol import RECEIVE_BYTES, SEND_FLAGS, Channel, monotonic
 from coterie.node.errors import StartError
 from coterie.node.logs.events import log_event
 
@@ -46,15 +46,17 @@ MAX_THREADS = 96
 MAX_STAYING_THREADS = 64
 """Above this number of threads, none stays with its connection, or new requests would wait."""
 
-RECEIVE_TIMEOUT = struct.pack("ll", 0, round(CHECK_INTERVAL_SECONDS * 1e6))
-"""The value of `SO_RCVTIMEO`. Python's own timeout would add a system call to each request."""
-
 
 class Connection(Channel):
-    """The agent's end of a worker's connection."""
+    """The agent's end of a worker's connection.
+
+    The socket is non-blocking. On a blocking socket, macOS ignores `MSG_DONTWAIT` in a send, so one
+    paused worker would stop the threads that serve all workers.
+    """
 
     def __init__(self, sock: socket.socket) -> None:
         super().__init__(sock)
+        sock.settimeout(0)
         self.fingerprint: str | None = None
         self.waiting_since: float | None = None
         """When the request arrived that has no final response yet, or None."""
@@ -62,18 +64,37 @@ class Connection(Channel):
         """Held from the decision to apply a request until the response has been sent."""
         self._sending = Lock()
 
+    def read(self) -> bytes:
+        """Return the next bytes, or raise `BlockingIOError` after `CHECK_INTERVAL_SECONDS`."""
+        self._wait_for(select.POLLIN)
+        return super().read()
+
+    def send_all(self, data: bytes | memoryview) -> None:
+        """Send `data`, however long the worker takes to read it."""
+        rest = memoryview(data)
+        while rest:
+            try:
+                rest = rest[self.sock.send(rest, SEND_FLAGS) :]
+            except BlockingIOError:
+                self._wait_for(select.POLLOUT)
+
+    def _wait_for(self, event: int) -> None:
+        poller = select.poll()
+        poller.register(self.sock, event)
+        poller.poll(CHECK_INTERVAL_SECONDS * 1000)
+
     def respond(self, response: bytes) -> None:
         """Send the final response to the current request."""
         with self._sending:
             self.waiting_since = None
-            self.sock.sendall(response)
+            self.send_all(response)
 
     def finish(self, response: bytes) -> None:
         """Respond and release `executing`. Leave what the socket cannot take to a new thread."""
         self._sending.acquire()
         self.waiting_since, rest = None, memoryview(response)
         with suppress(OSError):
-            rest = rest[self.sock.send(response, socket.MSG_DONTWAIT) :]
+            rest = rest[self.sock.send(response) :]
         if rest:
             # If the system allows no more threads, this thread has to wait for the worker.
             with suppress(RuntimeError):
@@ -84,7 +105,7 @@ class Connection(Channel):
     def _send_rest(self, rest: memoryview) -> None:
         if rest:
             with suppress(OSError):
-                self.sock.sendall(rest)
+                self.send_all(rest)
         self._sending.release()
         self.executing.release()
 
@@ -97,13 +118,13 @@ class Connection(Channel):
         """Send `message` from another thread, unless a worker that does not read would block it."""
         if self._sending.acquire(blocking=False):
             with suppress(OSError):
-                self.sock.send(message, socket.MSG_DONTWAIT)
+                self.sock.send(message)
             self._sending.release()
 
     def is_abandoned(self) -> bool:
         """Return whether the worker has closed the connection."""
         try:
-            return not self.sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+            return not self.sock.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
             return False
 
@@ -144,6 +165,7 @@ class Acceptor:
         self._listeners: dict[Path, Listener] = {}
         self._selector = DefaultSelector()
         self._wakeup, self._woken = socket.socketpair()
+        self._wakeup.settimeout(0)
         self._selector.register(self._woken, EVENT_READ)
         self._ready: SimpleQueue[tuple[Connection, list[Any]]] = SimpleQueue()
         """The connections that wait for a thread, each with its message."""
@@ -258,7 +280,7 @@ class Acceptor:
 
     def _read(self, connection: Connection) -> None:
         try:
-            connection.feed(connection.sock.recv(RECEIVE_BYTES, socket.MSG_DONTWAIT))
+            connection.feed(connection.sock.recv(RECEIVE_BYTES))
             if (message := connection.take_message()) is None:
                 return
             connection.waiting_since = monotonic()
@@ -276,9 +298,7 @@ class Acceptor:
     def _accept(self, listener: socket.socket) -> None:
         try:
             sock, _ = listener.accept()
-            sock.settimeout(None)
             self.pids.add(files.peer_of(sock)[0])
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, RECEIVE_TIMEOUT)
         except OSError as error:
             event = log_event("host_agent.overloaded", "reason")
             log.warning("cannot accept a connection: %s", error, extra=event)
@@ -342,7 +362,7 @@ class Acceptor:
 
     def _wake_leader(self) -> None:
         with suppress(OSError):
-            self._wakeup.send(b"\0", socket.MSG_DONTWAIT)
+            self._wakeup.send(b"\0")
 
 
 def _bind(path: Path) -> Listener:

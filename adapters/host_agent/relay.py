@@ -56,7 +56,7 @@ class Stream:
         with self._lock, suppress(OSError):
             if self._writer is None:
                 with suppress(BlockingIOError):
-                    sent = self.connection.sock.send(message, SEND_FLAGS | socket.MSG_DONTWAIT)
+                    sent = self.connection.sock.send(message, SEND_FLAGS)
                     message = message[sent:]
             if self._backlog_bytes + len(message) > MAX_BACKLOG_BYTES:
                 self._dropped += 1
@@ -79,7 +79,7 @@ class Stream:
     def _write_backlog(self) -> None:
         with suppress(OSError):
             while message := self._take_message():
-                self.connection.sock.sendall(message, SEND_FLAGS)
+                self.connection.send_all(message)
 
     def _take_message(self) -> bytes | None:
         with self._lock:

@@ -106,7 +106,7 @@ class MemoryWriter:
         with suppress(OSError), open(f"/proc/self/fd/{self._report_file}", "r+b", 0) as reports:
             files = socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", [self._file, reports.fileno()])
             message = encode((Status.WORKING, None, []))
-            sock.sendmsg([message], [files], SEND_FLAGS | socket.MSG_DONTWAIT)
+            sock.sendmsg([message], [files], SEND_FLAGS)
 
     def renew_lease(self, seconds: float, node_clock: Callable[[], float]) -> None:
         """Let workers read for `seconds`, and tell them the time by which values expire."""

@@ -24,7 +24,7 @@ def add(subparsers: Subparsers) -> None:
 
 def run_host_agent(args: argparse.Namespace) -> int:
     from coterie.adapters.host_agent.client import AgentClient
-    from coterie.adapters.host_agent.process import serve
+    from coterie.adapters.host_agent.process import TakeoverError, serve
     from coterie.adapters.shared_node import given_agent
     from coterie.agent.process.log_format import TextFormatter
     from coterie.agent.process.systemd import SystemdNotifier
@@ -46,5 +46,9 @@ def run_host_agent(args: argparse.Namespace) -> int:
     log.addHandler(handler)
     log.setLevel(logging.INFO)
     log.disabled = log.propagate = False
-    serve(client, SystemdNotifier().ready)
+    try:
+        serve(client, SystemdNotifier().ready)
+    except TakeoverError as error:
+        # This error has the exit code 2, after which systemd does not restart the service.
+        raise UsageError(error.what) from error
     return 0

@@ -1,11 +1,11 @@
-"""The acceptor logs why it drops a connection, unless the worker has disconnected."""
+"""The acceptor logs why it drops a connection, and never waits for one worker."""
 
 import socket
 
 import pytest
 
 from coterie.adapters.host_agent import files
-from coterie.adapters.host_agent.acceptor import Acceptor
+from coterie.adapters.host_agent.acceptor import Acceptor, Connection
 from coterie.adapters.host_agent.commit_queue import CommitQueue
 from coterie.adapters.host_agent.protocol import encode
 
@@ -29,3 +29,19 @@ def test_only_an_unexpected_error_is_logged(tmp_path, caplog, is_quick, error):
     finally:
         acceptor.close()
     assert ("Traceback" in caplog.text) == (error is not BrokenPipeError)
+
+
+def test_response_does_not_block_where_send_ignores_its_flags():
+    class MacSocket(socket.socket):
+        def send(self, data, _flags=0):
+            assert not self.getblocking()
+            return super().send(data)
+
+    own, worker = socket.socketpair()
+    response = bytes(range(256)) * 10_000
+    with MacSocket(fileno=own.detach()) as sock, worker, worker.makefile("rb") as reader:
+        connection = Connection(sock)
+        connection.executing.acquire()
+        connection.finish(response)
+        assert reader.read(len(response)) == response
+        assert connection.executing.acquire(timeout=30)

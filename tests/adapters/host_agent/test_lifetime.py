@@ -1,6 +1,7 @@
 """No service depends on the processes of another, and the agent can be a service itself."""
 
 import os
+import socket
 import subprocess
 import sys
 from contextlib import suppress
@@ -68,15 +69,53 @@ def test_service_takes_over_and_workers_wait_for_its_restart(host, settings):
     host.start_service(**settings)
     assert worker.receive() == CONTENTS
     assert not host.agents()
+    assert worker("sum('waiting for the service' in each.msg for each in records.buffer)") == 1
 
 
-@pytest.mark.long
-def test_service_that_cannot_start_loses_no_data(host):
+def run_failing_service(host, first_line="", **settings):
+    """Return the exit code and the error of a service whose module begins with `first_line`."""
+    host.configure(**settings)
+    (host.directory / "service.py").write_text(f"{first_line}\nimport {SHOP}")
+    command = sys.executable, "-m", "coterie", "host-agent", "service"
+    service = host.spawn(*command, stderr=subprocess.PIPE, text=True)
+    error = service.communicate(timeout=60)[1]
+    return service.returncode, error
+
+
+def test_service_that_cannot_start_leaves_the_agent_alone(host):
+    settings = {"data_dir": "data", "disk_key": "k" * 40, "bind": f"127.0.0.1:{reserve_port()}"}
+    worker = host.start_worker(**settings)
+    key = worker("log_in()")
+    agent = host.agent
+    with socket.socket(type=socket.SOCK_DGRAM) as taken:
+        taken.bind(("127.0.0.1", 0))
+        for cause, change in {
+            "no disk key": {"disk_key": None},
+            "cannot listen": {"bind": f"127.0.0.1:{taken.getsockname()[1]}"},
+            "cannot serve": {"http": "unix:missing/socket"},
+            "audit log": {"audit": "missing/log"},
+            "gevent": {"first_line": "from gevent import monkey; monkey.patch_all()"},
+        }.items():
+            code, error = run_failing_service(host, **settings | change)
+            assert (code, cause in error) == (1, True), error
+            assert worker(f"user({key!r})") == "ann"
+            assert host.agent == agent
+    # The port of the running agent is no obstacle.
+    host.start_service(**settings)
+
+
+def test_service_that_fails_after_the_takeover_exits_with_2_and_loses_no_data(host):
     worker = host.start_worker()
     keys = worker("fill()")
-    host.configure(http="unix:missing/socket")
-    assert host.spawn(sys.executable, "-m", "coterie", "host-agent", SHOP).wait(60) == 1
+    assert run_failing_service(host, "import coterie; coterie.BlockingNode.start = None")[0] == 2
     assert worker(f"contents({keys})") == CONTENTS
+
+
+@linux_only
+def test_job_with_400_mb_of_address_space_uses_the_cache(host):
+    job = host.start_worker("prlimit", "--as=400000000", data_dir="data")
+    assert job(f"contents({job('fill()')})") == CONTENTS
+    assert host.agent.memory_info().vms < 300_000_000
 
 
 @pytest.mark.long
