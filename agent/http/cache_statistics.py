@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 from starlette.requests import Request
 from starlette.responses import Response
 
+from coterie.agent.access.cache_names import without_credentials
 from coterie.agent.access.private_data import HIDDEN_MESSAGE, is_anonymous
 from coterie.agent.http.requests.bodies import json_response, parse_int
 from coterie.agent.http.requests.problems import Problem, translate_errors
@@ -17,9 +17,6 @@ from coterie.node import internal_api
 from coterie.node.caches.cache_usage import CacheStatistics
 
 MAX_LARGEST_KEYS = 1000
-
-URL_CREDENTIALS = re.compile(r"(?<=://).*@", re.DOTALL)
-"""A Django cache is named after its `LOCATION`, which may still be the URL of a Redis server."""
 
 LARGEST = {"type": "integer", "minimum": 1, "maximum": MAX_LARGEST_KEYS}
 LIMIT = {"type": ["integer", "null"]}
@@ -46,7 +43,7 @@ class CacheStatisticsRoutes(Resource):
         caches = []
         for statistics in internal_api.cache_statistics(self.node):
             cache = cache_object(statistics)
-            if name is not None and cache["name"] != URL_CREDENTIALS.sub("", name):
+            if name is not None and cache["name"] != without_credentials(name):
                 continue
             if count:
                 with translate_errors():
@@ -61,7 +58,7 @@ class CacheStatisticsRoutes(Resource):
 def cache_object(statistics: CacheStatistics) -> dict[str, Any]:
     """Return the JSON form of `statistics`, without any user name and password in the name."""
     content = statistics._asdict()
-    content["name"] = URL_CREDENTIALS.sub("", statistics.name)
+    content["name"] = without_credentials(statistics.name)
     content["storage"] = "sharded" if content.pop("is_sharded") else "replicated"
     return content
 

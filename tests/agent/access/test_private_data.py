@@ -2,7 +2,7 @@
 
 import asyncio
 import http.client
-from base64 import urlsafe_b64encode
+from base64 import urlsafe_b64decode, urlsafe_b64encode
 from contextlib import ExitStack, closing
 from urllib.parse import quote
 from uuid import uuid4
@@ -144,6 +144,28 @@ def test_cursor_of_the_name_list_does_not_compare_with_a_hidden_key(address):
     )
     assert before == after
     assert before[0] == 200
+
+
+@pytest.mark.parametrize(
+    "location",
+    ["redis://:{0}@a/1", "unix:///a?password=x@{0}", "u:{0}@a:1", "redis://:{0}@a,redis://:{0}@b"],
+)
+def test_no_listing_shows_the_password_of_a_location(node, address, location):
+    name = f"django cache {location.format(SECRET)}"
+    node.map(name)["key"] = 1
+    for agent in f"http://{address}", find_socket(node.config.application):
+        with Client(agent) as client:
+            for path in "names", "maps", "caches", "dashboard/data":
+                assert SECRET not in str(client.get("v1", *path.split("/")))
+            for row in client.get("v1", "dashboard", "data")["rows"]:
+                assert SECRET.encode() not in urlsafe_b64decode(row["place"])
+                page = client.get("v1", "dashboard", "data", start=row["place"])
+                assert page["rows"][0]["place"] == row["place"]
+    with grpc.insecure_channel(address) as channel:
+        listing = Stub(channel, "coterie.v1.Data").List(v1.ListRequest(), timeout=20)
+        assert SECRET not in str(list(listing))
+    assert get(address, f"/v1/dashboard/data?start={place('django cache redis://:h')}")[0] == 403
+    node.drop(name)
 
 
 def test_similar_names_of_the_application_stay_readable(node, address):
