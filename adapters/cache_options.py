@@ -1,8 +1,8 @@
 """Checks the options of the cache backends.
 
-Options often come from environment variables, or from the settings of a Redis backend. A value that
-would be misread raises `ValueError` with the option's name. An unknown option only causes a
-warning, because the cache works without it.
+Options often come from environment variables, or from the settings of a Redis backend. An unknown
+option causes a warning, and so does an invalid value with which release 0.6.0 gave a working cache.
+Such a value keeps its meaning. Any other invalid value raises `ValueError` with the option's name.
 """
 
 from __future__ import annotations
@@ -36,16 +36,25 @@ def warn_of_unknown(options: Iterable[object], known: Collection[str], place: st
             message = f"coterie ignores the unknown cache option {option!r} in {place}"
             for match in get_close_matches(str(option).lower(), spellings, n=1, cutoff=0.75):
                 message += f"; did you mean {spellings[match]!r}?"
-            if message not in _warned_messages:
-                _warned_messages.add(message)
-                # Django's `LOGGING` often disables existing loggers, so a log record could be lost.
-                warnings.warn(message, stacklevel=3)
+            _warn_once(message)
+
+
+def warn_of_invalid(error: ValueError, meaning: object) -> None:
+    """Warn once per process that the value which `error` describes counts as `meaning`."""
+    _warn_once(f"{error}; coterie uses {meaning}")
+
+
+def _warn_once(message: str) -> None:
+    if message not in _warned_messages:
+        _warned_messages.add(message)
+        # Django's `LOGGING` often disables existing loggers, so a log record could be lost.
+        warnings.warn(message, stacklevel=4)
 
 
 def check_flag(option: str, value: object) -> bool | None:
     """Return `value` as a bool, or None if the option is not set."""
     if isinstance(value, str) and value.strip().lower() in FALSE_WORDS:
-        raise invalid_option(option, "True or False instead of a string", value)
+        warn_of_invalid(invalid_option(option, "True or False instead of a string", value), "True")
     return None if value is None else bool(value)
 
 
@@ -55,6 +64,19 @@ def check_max_entries(option: str, value: Any) -> int:
     if not (is_number and value >= 0):
         raise invalid_option(option, "a number of entries, or 0 for no limit", value)
     return 0 if value >= 2**63 else math.ceil(cast("float", value))
+
+
+def to_max_entries(option: str, value: Any) -> int:
+    """Convert `value` like `check_max_entries`, but accept a bool, NaN or a negative number."""
+    try:
+        return check_max_entries(option, value)
+    except ValueError as error:
+        if not isinstance(value, Real):
+            raise
+        # No cache ever reaches NaN. With the other values, each new entry evicts the previous one.
+        size = 1 if value <= 1 else 0
+        warn_of_invalid(error, size)
+        return size
 
 
 def check_max_bytes(option: str, value: object) -> int | None:

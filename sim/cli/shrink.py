@@ -34,7 +34,7 @@ def add(subparsers: Any) -> None:
     parser.add_argument(
         "--budget", type=float, default=BUDGET_SECONDS, metavar="SECONDS", help=help_text
     )
-    help_text = f"output file, .toml or .json (default: a TOML file in {SAVED_PLANS_DIR}/)"
+    help_text = f"output file, .toml or .json (default: both formats in {SAVED_PLANS_DIR}/)"
     parser.add_argument("--out", metavar="FILE", help=help_text)
     parser.set_defaults(run=run)
 
@@ -66,6 +66,8 @@ def run(args: argparse.Namespace) -> int:
         # Save before printing, because a closed pipe could terminate the process.
         try:
             result.save(path)
+            if not args.out and path.suffix == ".toml":
+                result.save(path.with_suffix(".json"))
         except OSError as error:
             save_error = f"{path}: cannot be written ({error.strerror or error})"
         except PlanError as error:

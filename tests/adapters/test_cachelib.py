@@ -192,3 +192,22 @@ def test_counters_created_concurrently_are_summed(node):
         assert theirs.get("visits") == 7
         use(node)
         assert ours.get("visits") == 7
+
+
+def test_override_may_call_its_bulk_method():
+    class Copies:
+        def get(self, key):
+            return self.get_many(key, f"copy {key}")
+
+        def set(self, key, value, timeout=None):
+            return super().set_many({key: value, f"copy {key}": value}, timeout)
+
+    class Cache(Copies, CoterieCache):
+        def delete(self, key):
+            return super().delete_many(key, f"copy {key}")
+
+    cache = Cache("copies")
+    cache.set_many({"a": 1, "b": 2})
+    cache.delete_many("b")
+    assert cache.get_many("a", "b") == [[1, 1], [None, None]]
+    assert sorted(cache.keys()) == ["a", "copy a"]
