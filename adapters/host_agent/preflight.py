@@ -106,7 +106,9 @@ def _check_http(config: Config) -> None:
 
     if config.http_tokens is not None:
         TokenFile(config.http_tokens)
-    for address in filter(None, (config.http_address, config.http_socket, config.health_address)):
+    for address in (config.http_address, config.http_socket, config.health_address):
+        if address is None:
+            continue
         with closing(Endpoint("http", address)) as endpoint:
             try:
                 endpoint.bind()
