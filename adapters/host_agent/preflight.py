@@ -102,8 +102,9 @@ def _may_agent_hold(port: int, config: Config, data_dir: str | None) -> bool:
 
 def _check_http(config: Config) -> None:
     from coterie.agent.access.tokens import TokenFile
-    from coterie.agent.embedded import Endpoint
+    from coterie.agent.embedded import Endpoint, check_distinct
 
+    check_distinct(config.http_address, config.health_address)
     if config.http_tokens is not None:
         TokenFile(config.http_tokens)
     for address in (config.http_address, config.http_socket, config.health_address):

@@ -168,6 +168,20 @@ def test_no_listing_shows_the_password_of_a_location(node, address, location):
     node.drop(name)
 
 
+def test_counter_with_the_name_of_a_cache_stays_readable(node, address):
+    name = "django cache misses"
+    node.counter(name).increment()
+    for path in "counters/", "watch?name=", "names?prefix=", "dashboard/data?type=counter&name=":
+        assert get(address, f"/v1/{path}{quote(name)}")[0] == 200, path
+    assert get(address, f"/v1/sharded/{quote(name)}")[0] == 403
+    assert SECRET not in get(address, "/v1/counters/../maps/django%20sessions")[1]
+    with grpc.insecure_channel(address) as channel:
+        assert name in str(
+            next(Stub(channel, "coterie.v1.Data").Watch(v1.WatchRequest(prefix=name), timeout=20))
+        )
+    node.drop(name)
+
+
 def test_similar_names_of_the_application_stay_readable(node, address):
     for name in ("limits", "channels", "channels general", "cachelibrary"):
         node.map(name)["key"] = 1
