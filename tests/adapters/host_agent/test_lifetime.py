@@ -136,8 +136,9 @@ def test_data_waits_only_as_long_as_a_worker_does(host):
 @pytest.mark.long
 def test_agent_with_a_memory_limit_makes_way_while_its_job_runs(host):
     keys = host.start_worker("prlimit", "--as=4000000000")("fill()")
+    limited = host.agent
     assert host.start_worker()(f"contents({keys})") == CONTENTS
-    until(lambda: len(host.agents()) == 1)
+    until(lambda: limited not in (agents := host.agents()) and len(agents) == 1)
     assert host.agent.rlimit(psutil.RLIMIT_AS) == psutil.Process().rlimit(psutil.RLIMIT_AS)
 
 
