@@ -6,8 +6,11 @@ Exit codes: 0 if the plan was saved, 1 if the plan violates no invariant, 2 for 
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import sys
+from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from time import perf_counter
 from typing import Any
@@ -61,7 +64,7 @@ def run(args: argparse.Namespace) -> int:
         result = SavedPlan(
             shrinker.plan, failure.invariant, shrinker.failure.trace_hash, saved.canary
         )
-        path = Path(args.out) if args.out else SAVED_PLANS_DIR / file_name(result)
+        path = Path(args.out) if args.out else default_path(result)
         save_error = ""
         # Save before printing, because a closed pipe could terminate the process.
         try:
@@ -76,6 +79,24 @@ def run(args: argparse.Namespace) -> int:
         if save_error:
             raise SimError(f"{save_error}; the plan is printed above")
     return 0
+
+
+def default_path(result: SavedPlan) -> Path:
+    """Return a path at which `result` replaces no other content, in either format."""
+    first = SAVED_PLANS_DIR / file_name(result)
+    path = first
+    numbers = count(2)
+    while _is_taken(path, result) or _is_taken(path.with_suffix(".json"), result):
+        path = first.with_stem(f"{first.stem}-{next(numbers)}")
+    return path
+
+
+def _is_taken(path: Path, result: SavedPlan) -> bool:
+    # Compare the text instead of the plan, because the user may have added comments.
+    with suppress(OSError, UnicodeError):
+        if path.is_file():
+            return path.read_text("utf-8") != result.text_for(path)
+    return os.path.lexists(path)
 
 
 def file_name(result: SavedPlan) -> str:

@@ -67,12 +67,16 @@ class SavedPlan:
 
     def save(self, path: Path) -> None:
         """Write the plan to `path`, as TOML if the suffix is `.toml` and as JSON otherwise."""
+        text = self.text_for(path)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text, "utf-8")
+
+    def text_for(self, path: Path) -> str:
+        """Return the text that `save` writes to `path`."""
         data = self.to_data()
         if is_toml(path) and not self.fits_toml():
             raise PlanError(f"{path}: TOML cannot express a value of this plan; try a .json file")
-        text = to_toml(data) if is_toml(path) else json.dumps(data, indent=1) + "\n"
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text, "utf-8")
+        return to_toml(data) if is_toml(path) else json.dumps(data, indent=1) + "\n"
 
 
 def is_toml(path: Path) -> bool:
