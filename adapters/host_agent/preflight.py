@@ -21,7 +21,12 @@ from coterie.node import Config, StartError
 from coterie.node.local_group.shared_data_dir import SharedDataDir
 from coterie.node.network.udp import PORT_TAKEN, bind_all
 from coterie.node.storage.encryption import DiskKey
-from coterie.node.storage.files import find_unencrypted, is_directory_in_use
+from coterie.node.storage.files import (
+    check_formats,
+    check_wal,
+    find_unencrypted,
+    is_directory_in_use,
+)
 from coterie.node.storage.remedies import start_error
 from coterie.node.storage.snapshot import read_snapshot
 
@@ -62,12 +67,18 @@ def _check_data_dir(config: Config, path: Path) -> None:
     # This raises if the key of any database is missing.
     find_unencrypted([path, *shared.other_paths()], config.disk_secrets)
     # The agent opens the first subdirectory, and only warns of damage in the others.
-    for first in map(shared.path, shared.numbers()[:1]):
-        try:
-            if not is_directory_in_use(first):
+    numbers = shared.numbers()
+    first = shared.path(numbers[0] if numbers else 1)
+    try:
+        if os.path.exists(first) and not (first.is_dir() and os.access(first, os.W_OK)):
+            raise PermissionError("it is not a writable directory")
+        if not is_directory_in_use(first):
+            check_wal(first)
+            check_formats(first)
+            if numbers:
                 read_snapshot(first, list(map(DiskKey, config.disk_secrets)), wanted=[])
-        except (OSError, sqlite3.Error) as error:
-            raise start_error(first, error) from None
+    except (OSError, sqlite3.Error) as error:
+        raise start_error(first, error) from None
 
 
 def _check_gossip_port(config: Config, data_dir: str | None) -> None:

@@ -87,12 +87,15 @@ def test_service_that_cannot_start_leaves_the_agent_alone(host):
     worker = host.start_worker(**settings)
     key = worker("log_in()")
     agent = host.agent
+    (host.directory / "torn/1").mkdir(parents=True)
+    (host.directory / "torn/1/state.db-wal").write_bytes(bytes(100))
     with socket.socket(type=socket.SOCK_DGRAM) as taken:
         taken.bind(("127.0.0.1", 0))
         for cause, change in {
             "no disk key": {"disk_key": None},
             "cannot listen": {"bind": f"127.0.0.1:{taken.getsockname()[1]}"},
             "cannot serve": {"http": "unix:missing/socket"},
+            "state.db is missing": {"data_dir": "torn"},
             "audit log": {"audit": "missing/log"},
             "gevent": {"first_line": "from gevent import monkey; monkey.patch_all()"},
         }.items():
