@@ -32,6 +32,10 @@ def addresses_of(targets: Target | Iterable[Target], peer: Peer | None) -> set[A
         member = peer.member(target) if peer is not None and isinstance(target, str) else target
         if isinstance(member, Member):
             addresses.update(filter(None, (member.address, member.second_address)))
+        elif isinstance(target, str) and target.startswith("localhost:"):
+            # Any other host name would need a DNS lookup, and `block` must not wait.
+            hosts = ("127.0.0.1", "[::1]")
+            addresses.update(Address.parse(target.replace("localhost", host)) for host in hosts)
         elif isinstance(target, str):
             host, port = Address.parse(target)
             addresses.add(Address(unmap_address(host), port))

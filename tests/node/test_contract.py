@@ -161,6 +161,7 @@ def test_natural_calls_work(cls, tmp_path):
                 node.block([Address("127.0.0.1", 9)])
                 node.block(argument)
                 assert node._runtime.blocked == {other.address}
+        node.block([f"localhost:{other.address.port}"])
         with pytest.raises(ValueError, match="not an address"):
             node.block(["nobody"])
         seats.increment()
