@@ -211,3 +211,32 @@ def test_override_may_call_its_bulk_method():
     cache.delete_many("b")
     assert cache.get_many("a", "b") == [[1, 1], [None, None]]
     assert sorted(cache.keys()) == ["a", "copy a"]
+
+
+def test_bulk_call_inside_an_override_keeps_the_tenant():
+    class Cache(CoterieCache):
+        def set(self, key, value, timeout=None):
+            if isinstance(value, dict):
+                self.set_many({f"{key}/{name}": part for name, part in value.items()})
+            return super().set(f"ann {key}", value, timeout)
+
+    cache = Cache("parts")
+    cache.set("a", {"b": {"c": 1}})
+    assert sorted(cache.keys()) == ["ann a", "ann a/b", "ann a/b/c"]
+
+
+def test_override_may_always_pass_other_keys_to_its_bulk_method():
+    class Cache(CoterieCache):
+        def get(self, key):
+            return self.get_many(str(hash(key)))[0]
+
+        def delete(self, key):
+            super().delete(key)
+            self.delete_many(f"tag {key}", f"{key} size")
+
+    cache = Cache("derived")
+    cache.set_many(dict.fromkeys(["a", "tag a", "a size", "tag tag a"], 1))
+    cache.delete("a")
+    assert cache.keys() == ["tag tag a"]
+    cache.set(str(hash("b")), 2)
+    assert cache.get("b") == 2
