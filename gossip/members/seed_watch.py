@@ -5,16 +5,18 @@ the seed. The seed waits for this only briefly. When the member at a configured 
 suspected or leaves, the other members therefore send join requests to that address at short
 intervals, until a member responds there.
 
-A seed that is killed and restarts at once is suspected only after its next probe. With a long probe
-interval, one member therefore sends beacons to a single seed. The new process cannot decrypt them,
-but keeps waiting while they arrive.
+A seed that is killed and restarts at once is suspected only after its next probe. Different members
+probe it in turn, so two probes can be almost two intervals apart, which is longer than the seed
+waits. One member therefore sends beacons to a single seed. The new process cannot decrypt them, but
+keeps waiting while they arrive.
 """
 
 from __future__ import annotations
 
 from heapq import nsmallest
 
-from coterie.gossip.member import Address, Recipient, has_disk
+from coterie.crdt import Store
+from coterie.gossip.member import Address, Claim, Recipient
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 
@@ -44,7 +46,8 @@ BEACON_INTERVAL_NS = SECOND
 class SeedWatch:
     """Polls the configured join addresses whose members have gone."""
 
-    def __init__(self, shared: PeerContext, reconnect: Reconnect) -> None:
+    def __init__(self, shared: PeerContext, reconnect: Reconnect, store: Store) -> None:
+        self._store = store
         self._membership = shared.membership
         self._timers = shared.timers.scope(SeedWatch)
         self._random = shared.random.stream("seed watch")
@@ -55,6 +58,23 @@ class SeedWatch:
         self._vacated_at: dict[Address, int] = {}
         self._newly_vacated: list[Address] = []
         self._has_become_ready = False
+        self._single_seed: Claim | None = None
+        """The result of `_find_single_seed` for the member table with `_table_version`."""
+        self._table_version = -1
+
+    def on_probe(self, target: Claim) -> None:
+        """Send any beacon together with a periodic probe, which saves an idle member a timer."""
+        is_due = self._probe_interval <= BEACON_INTERVAL_NS < 2 * self._probe_interval
+        if not is_due or not self._store.entries:
+            return
+        if self._table_version != self._membership.version:
+            self._table_version = self._membership.version
+            self._single_seed = self._find_single_seed()
+        if self._single_seed is None or self._single_seed.name == target.name:
+            return
+        # The join address may have been removed, as that of a sibling is after the join.
+        if self._reconnect.configured_addresses_of(self._single_seed.name):
+            self._outbox.send_beacon(self._single_seed)
 
     def on_ready(self) -> None:
         """Start watching the seeds, including those that were gone before this member started."""
@@ -87,14 +107,18 @@ class SeedWatch:
             self._timers.set("beacon", now + BEACON_INTERVAL_NS, self._send_beacon)
 
     def _send_beacon(self, now: int) -> None:
-        # A seed finds its cluster by itself if it has a data directory or knows other seeds.
-        seeds = self._reconnect.running_seeds()
-        delay = self._probe_interval
-        if len(seeds) == 1 and not has_disk(seeds[0].extensions):
-            delay = BEACON_INTERVAL_NS
-            if self._is_permanent_poller(except_for=seeds[0].name):
-                self._outbox.send_beacon(seeds[0])
+        if seed := self._find_single_seed():
+            self._outbox.send_beacon(seed)
+        delay = BEACON_INTERVAL_NS if seed else self._probe_interval
         self._timers.set("beacon", now + delay, self._send_beacon)
+
+    def _find_single_seed(self) -> Claim | None:
+        """Return the only running seed, if this member is the one that sends beacons to it."""
+        # A seed that knows other seeds finds its cluster by itself. A disk may have been replaced.
+        seeds = self._reconnect.running_seeds()
+        if len(seeds) == 1 and self._is_permanent_poller(except_for=seeds[0].name):
+            return seeds[0]
+        return None
 
     def _poll(self, now: int) -> None:
         vacant = self._reconnect.vacant_addresses()

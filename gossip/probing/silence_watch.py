@@ -72,7 +72,7 @@ class SilenceWatch:
         self._has_progressed = has_progressed
         self._watches: dict[str, Watch] = {}
         self._newest_acked = 0
-        """The highest sequence number in any ack."""
+        """The highest sequence number in any ack that arrived during a watch."""
 
     def watch(self, target: Claim, now: int) -> None:
         """Start to watch `target`, unless it is already being watched."""
@@ -95,6 +95,8 @@ class SilenceWatch:
 
     def on_ack(self, sequence: int, sender: str, epoch: int) -> None:
         """Record the ack of any probe, and end the watch with that `sequence` number, if any."""
+        if not self._watches:
+            return
         self._newest_acked = max(self._newest_acked, sequence)
         for name, watch in self._watches.items():
             has_restarted = sender == name and epoch != watch.target.epoch

@@ -279,7 +279,7 @@ class Components:
         self.rpc = self.messaging.rpc
         self.closed_ports = ClosedPorts(shared, self.rpc)
         self.reconnect = Reconnect(shared, self.closed_ports, options.well_known_ports)
-        self.seed_watch = SeedWatch(shared, self.reconnect)
+        self.seed_watch = SeedWatch(shared, self.reconnect, self.store)
         self.anti_entropy = AntiEntropy(shared)
         self.dissemination = Dissemination(shared)
         self.address_discovery = AddressDiscovery(
@@ -409,6 +409,7 @@ class Components:
             extra_frames=self._clock_request_frames,
             has_progressed=self.transport.has_progressed,
         )
+        self.prober.on_periodic_probe = self.seed_watch.on_probe
         self.mtu_check = MtuCheck(self.shared, self.store, self.replication.seen_by)
 
     def _create_startup(self, options: PeerOptions) -> None:
