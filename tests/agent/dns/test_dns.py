@@ -51,6 +51,19 @@ def register(agent, name="web", count=3, **more):
         )
 
 
+async def test_query_succeeds_as_soon_as_the_agent_is_ready(monkeypatch):
+    reason = "starting"
+    monkeypatch.setattr("coterie.node.internal_api.incomplete_view_reason", lambda _: reason)
+    monkeypatch.setattr(
+        "coterie.node.internal_api.wait_for_datagrams", lambda *_: trio.sleep_forever()
+    )
+    async with discovery_agent() as agent:
+        register(agent, count=1)
+        assert (await resolve(agent, "web.service.consul")).rcode() == dns.rcode.SERVFAIL
+        reason = ""
+        assert await record_strings(agent, "web.service.consul") == ["127.0.0.1"]
+
+
 async def test_service_resolves_by_every_name_form():
     async with discovery_agent(cluster="Fra") as agent:
         register(agent, tags=["Blue", "v1.2"], count=2)
