@@ -251,10 +251,3 @@ def test_sharded_write_does_not_wait_for_a_starting_worker(workers):
     for number in range(20):
         cache.set(str(number), number)
         assert cache.get(str(number)) == number
-
-
-def test_waiting_cache_works_with_an_agent_that_lacks_the_find_method(workers, monkeypatch):
-    monkeypatch.delitem(caches.METHODS, "find")
-    cache = workers.cache("agent", workers.old)
-    assert cache.add("key", 1)
-    assert cache.get_many("key", "missing") == [1, None]

@@ -55,7 +55,7 @@ async def test_query_succeeds_as_soon_as_the_agent_is_ready(monkeypatch):
     reason = "starting"
     monkeypatch.setattr("coterie.node.internal_api.incomplete_view_reason", lambda _: reason)
     monkeypatch.setattr(
-        "coterie.node.internal_api.wait_for_datagrams", lambda *_: trio.sleep_forever()
+        "coterie.node.internal_api.wait_for_datagrams", lambda *_: trio.Event().wait()
     )
     async with discovery_agent() as agent:
         register(agent, count=1)
