@@ -10,13 +10,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import wraps
 from itertools import permutations, product
-from typing import Protocol
+from typing import Any, Protocol
 
 import trio
 
 from coterie.crdt import CausalContext
 from coterie.gossip import Peer
+from coterie.node import Node
 from coterie.sim.app.runner import current_run
 from coterie.sim.app.schedule import Fault
 from coterie.sim.app.system import AppHost
@@ -26,7 +28,12 @@ from coterie.sim.environment.network import Faults, Network
 from coterie.sim.partitions import Cut
 
 MAX_WAIT_FOR_WRITE_SECONDS = 5.0
-"""How long a crash waits for the next write of its node."""
+"""How long a crash waits for the next write or `sync` of its node."""
+
+CONFIRMATION_SECONDS = 1e-9
+"""The time between the return of `sync` and a crash, in which the caller confirms its write. That
+takes no virtual time, but the number of steps depends on the backend and the web framework.
+"""
 
 CATCH_UP_POLL_SECONDS = 0.25
 
@@ -50,6 +57,19 @@ class _Cluster(Protocol):
     async def _restart(self, host: AppHost, *, lose_disk: bool) -> None: ...
     def _set_link(self, direction: tuple[int, int], faults: Faults) -> None: ...
     def _peers(self) -> dict[str, Peer]: ...
+
+
+def report_syncs(node: Node, host: AppHost) -> None:
+    """Make `node.sync`, which the nodes of all backends use, call `host.on_synced` on success."""
+    sync = node.sync
+
+    @wraps(sync)
+    async def sync_and_report(*arguments: Any, **options: Any) -> None:
+        __tracebackhide__ = True
+        await sync(*arguments, **options)
+        host.on_synced()
+
+    vars(node)["sync"] = sync_and_report
 
 
 class FaultInjector:
@@ -121,6 +141,7 @@ class FaultInjector:
             host = self._host(name)
             previous = host.skew
             self._cluster.skew(name, previous / SECOND + float(*rest))
+            self._run.totals.fault_count += 1
             skew = host.skew
             await self._wait(fault.seconds)
             if host.skew == skew:
@@ -155,6 +176,7 @@ class FaultInjector:
         if words[index] == "|":
             links += [(target, source) for source, target in links]
         cut = self._cluster.cut(links)
+        self._run.totals.fault_count += 1
         await self._wait(seconds)
         cut.heal()
 
@@ -166,6 +188,7 @@ class FaultInjector:
         lossy = {link: replace(each, loss=max(loss, each.loss)) for link, each in links.items()}
         for link, faults in lossy.items():
             cluster._set_link(link, faults)
+        self._run.totals.fault_count += 1
         await self._wait(seconds)
         for link, faults in links.items():
             if cluster._network.faults_of(*link) is lossy[link]:
@@ -175,6 +198,7 @@ class FaultInjector:
 
     async def _pause(self, name: str, seconds: float) -> None:
         self._cluster.pause(name)
+        self._run.totals.fault_count += 1
         await self._wait(seconds)
         self._cluster.resume(name)
         self._in_use.remove(name)
@@ -182,6 +206,7 @@ class FaultInjector:
     async def _stop(self, name: str, fault: Fault) -> bool:
         """Stop the node `name`. Return False if the block or the scenario has prevented that."""
         if fault.kind == "restart":
+            self._run.totals.fault_count += 1
             await self._cluster._begin_leave(name).wait()
             return True
         has_crashed = False
@@ -190,6 +215,7 @@ class FaultInjector:
             nonlocal has_crashed
             if not has_crashed and name in self._cluster.running and not self._ended.is_set():
                 self._cluster.crash(name)
+                self._run.totals.fault_count += 1
                 has_crashed = True
 
         if fault.target.endswith("writing"):
@@ -200,6 +226,16 @@ class FaultInjector:
             with scope:
                 await self._wait(MAX_WAIT_FOR_WRITE_SECONDS)
             run.history.on_next_write.pop(name, None)
+        elif fault.target.endswith("synced"):
+            host = self._host(name)
+            with trio.CancelScope() as scope:
+                host.on_synced = scope.cancel
+                await self._wait(MAX_WAIT_FOR_WRITE_SECONDS)
+            await self._wait(CONFIRMATION_SECONDS)
+            crash()
+            # `sync` has already sent the write, but a host that loses power loses its send queue.
+            if has_crashed:
+                host.wire.lose_in_flight(host.index)
         crash()
         return has_crashed
 
@@ -218,6 +254,7 @@ class FaultInjector:
         for peer in cluster._peers().values():
             goal.merge(peer.store.context)
         cluster.crash(name)
+        self._run.totals.fault_count += 1
         await self._restart_after(name, seconds, lose_disk=True)
         while not self._ended.is_set() and not self._has_caught_up(name, goal):
             await self._wait(CATCH_UP_POLL_SECONDS)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from itertools import count
 from typing import NamedTuple
 
@@ -95,6 +95,17 @@ class Wire:
             delay = self.network.firewall_icmp_delay(source, target, at)
             if delay is not None:
                 self._enqueue(at + delay, target, source, datagram, is_icmp_error=True)
+
+    def lose_in_flight(self, source: int) -> None:
+        """Lose the datagrams of host `source` that have not arrived yet."""
+        kept = []
+        for entry in self._in_flight:
+            if entry.source == source and not entry.is_icmp_error:
+                self._trace.record(now(), Kind.LOSE, source, entry.target, entry.datagram)
+            else:
+                kept.append(entry)
+        heapify(kept)
+        self._in_flight = kept
 
     def _enqueue(
         self, due: int, source: int, target: int, datagram: bytes, *, is_icmp_error: bool = False

@@ -6,6 +6,7 @@ A fault is one line of text, so that a failing schedule can be pasted into a tes
     partition n0 > n1 n2 at 3.2 for 14     n0 cannot send to n1 and n2, but receives from them.
     crash n1 at 8 for 2.5                  n1 is killed, and starts again 2.5 s later.
     crash n1 writing at 8 for 2.5          The same, directly after its next write.
+    crash n1 synced at 8 for 2.5           The same, directly after its next `sync` has returned.
     restart n1 at 8 for 2.5                n1 leaves gracefully, and starts again.
     pause n1 at 8 for 2.5                  n1 is frozen.
     pause n1 or leader at 8 for 2.5        A node that leads an election is frozen, or else n1.
@@ -38,13 +39,16 @@ LONG_SECONDS = 6.0, 24.0
 GAP_SECONDS = 1.0, 16.0
 """The time between two faults of one kind. Different kinds are independent, and so overlap."""
 
+MAX_FIRST_FAULT_DELAY_SECONDS = 0.4
+"""A block that lasts longer has a fault."""
+
 CLOCK_ERRORS_SECONDS = 5, 60, 3600
 LOSS_PROBABILITIES = 0.1, 0.3, 0.6
 
 _NAMES = r"n\d+(?: n\d+)*"
 _TARGETS = {
     "partition": rf"{_NAMES} [|>] {_NAMES}",
-    "crash": r"n\d+(?: writing)?",
+    "crash": r"n\d+(?: writing| synced)?",
     "pause": r"n\d+(?: or leader)?",
     "loss": rf"{_NAMES} [01](?:\.\d+)?",
     "clock": r"n\d+ [+-]\d+",
@@ -83,16 +87,39 @@ def check_kinds(kinds: Sequence[object]) -> list[str]:
     return [kind for kind in KINDS if kind in (kinds or DEFAULT_KINDS)]
 
 
-def generate(seed: int, block: int, kinds: Sequence[str], names: Sequence[str]) -> Iterator[Fault]:
-    """Yield faults in the order of their start, without end."""
+def generate(
+    seed: int, block: int, kinds: Sequence[str], names: Sequence[str], running: Sequence[str]
+) -> Iterator[Fault]:
+    """Yield faults in the order of their start, without end.
+
+    The length of the block is unknown, so an extra fault opens the block unless the first fault is
+    certain to occur early. Moving the first fault forward instead would miss the bugs that need
+    a few healthy seconds before a long fault.
+    """
     # A single node has no network.
     possible = [kind for kind in kinds if len(names) > 1 or kind not in ("partition", "loss")]
     series = [_series(stream(seed, "faults", block, kind), kind, names, block) for kind in possible]
-    return merge(*series, key=attrgetter("at"))
+    faults = merge(*series, key=attrgetter("at"))
+    if (first := next(faults, None)) is None:
+        return
+    # A crash may wait for a write, and a node that is not running cannot be stopped.
+    is_certain = first.kind != "crash" and len(running) == len(names)
+    if first.at > MAX_FIRST_FAULT_DELAY_SECONDS or not is_certain:
+        yield _opening_fault(stream(seed, "opening fault", block), first, running or names)
+    yield first
+    yield from faults
+
+
+def _opening_fault(random: Random, first: Fault, running: Sequence[str]) -> Fault:
+    """Return an early fault of the same kind as `first`, which lasts at most halfway to `first`."""
+    at = random.uniform(0.1, min(first.at, MAX_FIRST_FAULT_DELAY_SECONDS))
+    seconds = random.uniform(0.25, 0.5) * (first.at - at)
+    stops_node = first.kind in ("crash", "restart", "pause", "lost_disk")
+    target = random.choice(running) if stops_node else first.target
+    return first._replace(target=target, at=round(at, 2), seconds=round(seconds, 2))
 
 
 def _series(random: Random, kind: str, names: Sequence[str], block: int) -> Iterator[Fault]:
-    # Even a block of a few seconds should usually have a fault.
     at = 0.1 + random.uniform(*GAP_SECONDS) * random.random()
     while True:
         is_long = random.random() < 0.5
@@ -115,9 +142,9 @@ def _target(random: Random, kind: str, names: Sequence[str]) -> str:
             size = random.randrange(1, len(order))
             separator = ">" if shape == "one-way" else "|"
             return f"{listed(order[:size])} {separator} {listed(order[size:])}"
-        case "crash" if random.random() < 0.5:
+        case "crash":
             # A write is saved and sent within milliseconds, so a random time would never hit it.
-            return f"{order[0]} writing"
+            return order[0] + random.choices([" writing", " synced", ""], weights=[5, 3, 2])[0]
         case "pause" if random.random() < 0.7:
             return f"{order[0]} or leader"
         case "loss":

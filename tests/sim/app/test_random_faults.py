@@ -29,7 +29,7 @@ def run_with(faults, main, **options):
 
 
 def first_minute(seed, kinds=KINDS, names=NAMES):
-    return [*takewhile(lambda fault: fault.at < 60, generate(seed, 1, kinds, names))]
+    return [*takewhile(lambda fault: fault.at < 60, generate(seed, 1, kinds, names, names))]
 
 
 def test_schedule_has_overlapping_faults_of_every_shape_and_survives_printing():
@@ -83,6 +83,57 @@ def test_block_ends_with_everything_healed_and_is_deterministic(backend, nodes, 
     first, second = (run(main, seed=seed, backend=backend, keep=keep) for keep in (True, False))
     assert first.trace_hash == second.trace_hash
     assert {Kind.CRASH, Kind.LEAVE, Kind.PAUSE} & {record.kind for record in first.log}
+
+
+@pytest.mark.parametrize("kinds", [DEFAULT_KINDS, *([kind] for kind in KINDS)])
+def test_schedule_opens_with_an_early_fault_that_waits_for_nothing(kinds):
+    for seed in range(100):
+        first, second, *_ = first_minute(seed, kinds)
+        assert first.at < 0.5
+        assert first.at <= second.at
+        assert not first.target.endswith(("writing", "synced"))
+
+
+@pytest.mark.parametrize(("seed", "kind"), list(enumerate(KINDS)))
+def test_short_block_applies_a_fault_although_a_node_is_down(seed, kind):
+    async def main():
+        async with SimulatedCluster(3) as cluster:
+            cluster.crash("n2")
+            async with cluster.random_faults(kind):
+                await trio.sleep(0.5)
+            assert runner.current_run().totals.fault_count >= 1
+
+    run(main, seed=seed)
+
+
+@BACKENDS
+@pytest.mark.parametrize(
+    ("settings", "acks", "survivors"),
+    [({}, 1, 1), ({"data_dir": None}, 1, 0), ({"data_dir": None}, 2, 1)],
+)
+def test_crash_after_sync_destroys_a_confirmed_write_without_a_disk_or_a_copy(
+    backend, settings, acks, survivors
+):
+    steps = []
+
+    async def program(node):
+        if node.name == "n1" and not steps:
+            await SLEEP[backend](2)
+            node.counter("points").increment()
+            await node.sync(acks=acks, timeout=5)
+            steps.append("confirmed")
+            await SLEEP[backend](1e-6)
+            steps.append("continued")
+
+    async def main():
+        async with SimulatedCluster(2, program=program, **settings) as cluster:
+            async with cluster.random_faults():
+                await SLEEP[backend](3)
+            await cluster.converged(30)
+            return cluster["n0"].counter("points").value
+
+    assert run_with(["crash n1 synced at 1 for 0.5"], main, backend=backend).value == survivors
+    assert steps == ["confirmed"]
 
 
 def test_only_the_named_kinds_occur():
