@@ -7,7 +7,7 @@ such as a list of confirmed orders.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from time import perf_counter
 from traceback import walk_tb
@@ -49,15 +49,19 @@ def shrink(original: Attempt, execute: Callable[[Supervisor], Attempt]) -> tuple
     deadline, best = perf_counter() + BUDGET_SECONDS, original
     results: dict[tuple[Fault, ...], bool] = {}
 
+    def repeat(schedules: Mapping[int, Sequence[Fault]]) -> Attempt:
+        # The deadline stops a simulated run, but not the other code of a test.
+        if perf_counter() + original.report.duration > deadline:
+            raise OutOfTimeError
+        attempt = execute(Supervisor(schedules, deadline=deadline))
+        if perf_counter() > deadline:
+            raise OutOfTimeError
+        return attempt
+
     def fails(kept: Sequence[Fault]) -> bool:
         nonlocal best, faults
         if (key := tuple(kept)) not in results:
-            # The deadline stops a simulated run, but not the other code of a test.
-            if perf_counter() + original.report.duration > deadline:
-                raise OutOfTimeError
-            attempt = execute(Supervisor({seed: key}, deadline=deadline))
-            if perf_counter() > deadline:
-                raise OutOfTimeError
+            attempt = repeat({seed: key})
             is_same_run = attempt.run is not None and attempt.run.seed == seed
             results[key] = is_same_run and not places.isdisjoint(_places(attempt.error))
             if results[key]:
@@ -68,10 +72,15 @@ def shrink(original: Attempt, execute: Callable[[Supervisor], Attempt]) -> tuple
         f"The schedule had {_count(faults)}, and shrinking stopped after {BUDGET_SECONDS:g} s."
     )
     with suppress(OutOfTimeError):
-        if not fails(all_faults := faults):
+        # The faults are generated again, because a fixed schedule may reorder simultaneous steps.
+        repetition = repeat({})
+        if repetition.run is None or places.isdisjoint(_places(repetition.error)):
             return original, _not_reproduced("the test did not fail at the same place")
+        if repetition.run.trace.hexdigest() != original.run.trace.hexdigest():
+            return original, _not_reproduced("the nodes sent or saved different data")
+        all_faults = faults
         # State that earlier attempts have left behind can make every attempt fail.
-        is_exact = _message(best.error) == _message(original.error)
+        is_exact = _message(repetition.error) == _message(original.error)
         if all_faults and fails(()) and (not is_exact or _has_marks(original) > _has_marks(best)):
             return original, _not_reproduced("the test failed in another way")
         ddmin(faults, fails)
@@ -82,17 +91,21 @@ def shrink(original: Attempt, execute: Callable[[Supervisor], Attempt]) -> tuple
         summary = f"The schedule was shrunk from {_count(all_faults)} to {len(faults)}."
         if len(faults) == len(all_faults):
             summary = "The test needs every fault of the schedule to fail."
+            fails(all_faults)
     if not faults:
         summary = "The test also fails without generated faults, unless it has kept old state."
     lines = ", ".join(f'"{fault}"' for fault in faults)
     mark = f"@pytest.mark.sim_seed({seed}, faults=[{lines}])"
+    if best is original:
+        # No attempt has confirmed that the fixed schedule fails.
+        mark = f"@pytest.mark.sim_seed({seed})"
     return best, f"{summary} To repeat this run, mark the test with:\n{mark}"
 
 
 def _not_reproduced(result: str) -> str:
     return (
         f"The failure did not reproduce: when it was repeated, {result}. This is the original run."
-        "\nLook for state that outlives the test, real time, uuid4 or the order of a set."
+        "\nLook for state that outlives the test, threads, real randomness or the order of a set."
     )
 
 
