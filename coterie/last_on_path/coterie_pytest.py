@@ -13,10 +13,10 @@ Each scenario gets a trio run of its own, so the test is a plain function and ne
         simulated_cluster(scenario, nodes=3)
 
 The default seed is 0. Override it per test with `@pytest.mark.sim_seed(7)`, or for all tests with
-`--sim-seed 7`. With `--sim-seed 0:50`, each test runs with fifty seeds. A failing test reports its
-seed, and an explanation of its last run. If that run has used `random_faults`, the test is first
-executed again with fewer faults (`sim/app/shrinking.py`). `--sim-report DIRECTORY` also writes an
-HTML page for each failure.
+`--sim-seed 7`. With `sim_seed(range(50))` or `--sim-seed 0:50`, a test runs with fifty seeds. A
+failing test reports its seed, and an explanation of its last run. If that run has used
+`random_faults`, the test is first executed again with fewer faults (`sim/app/shrinking.py`).
+`--sim-report DIRECTORY` also writes an HTML page for each failure.
 
 Every pytest run loads this module wherever coterie is installed. It therefore imports coterie only
 when a test uses the fixture, and supports pytest 7.2 and pluggy 1.0. It lives outside the `coterie`
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 
 FIXTURE = "simulated_cluster"
 RUNNER = "coterie.sim.app.runner"
+SUGGESTED_SEED_COUNT = 100
 SEED_OF_TEST: pytest.StashKey[int] = pytest.StashKey()
 SUPERVISOR: pytest.StashKey[Supervisor] = pytest.StashKey()
 IS_REPEATED: pytest.StashKey[bool] = pytest.StashKey()
@@ -97,13 +98,20 @@ class SimulatedClusters:
 @pytest.fixture
 def simulated_cluster(request: pytest.FixtureRequest) -> SimulatedClusters:
     """Return a function that runs a scenario on a cluster of real nodes in virtual time."""
-    mark = request.node.get_closest_marker("sim_seed")
-    if mark is not None and (len(mark.args) != 1 or mark.kwargs.keys() - {"faults"}):
-        raise pytest.UsageError("the mark sim_seed takes one number: @pytest.mark.sim_seed(7)")
+    marks = _closest_marks(request.node)
+    if not all(_seeds_of(mark) for mark in marks):
+        raise pytest.UsageError(
+            "the mark sim_seed takes one number or a nonempty range: @pytest.mark.sim_seed(7)"
+        )
+    seed = getattr(request, "param", marks[0].args[0] if marks else 0)
+    if isinstance(seed, range | list | tuple):
+        raise pytest.UsageError(
+            f"cannot repeat this test for the seeds {seed}; try: put the mark on a test function"
+            f" that has the parameter {FIXTURE}"
+        )
     # If another module shadows coterie, the test's call of the fixture reports that.
     if not _shadowing_file():
         import coterie.sim.app.runner  # noqa: F401  # for `pytest_runtest_call`
-    seed = getattr(request, "param", mark.args[0] if mark else 0)
     request.node.stash[SEED_OF_TEST] = seed
     return SimulatedClusters(seed)
 
@@ -126,13 +134,21 @@ def pytest_configure(config: pytest.Config) -> None:
     """Register the mark, and reject malformed seeds before any test runs."""
     _seeds(config)
     config.addinivalue_line(
-        "markers", f"sim_seed(seed, faults=None): the seed of {FIXTURE}, and a fixed schedule"
+        "markers",
+        f"sim_seed(seed, faults=None): the seed or seeds of {FIXTURE}, and a fixed schedule",
     )
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Run a test once for each seed of `--sim-seed`."""
-    seeds = _seeds(metafunc.config) if FIXTURE in metafunc.fixturenames else ()
+    """Run a test once for each seed of `--sim-seed`, or else of its marks if they have several."""
+    if FIXTURE not in metafunc.fixturenames:
+        return
+    seeds = list(_seeds(metafunc.config))
+    marks = _closest_marks(metafunc.definition)
+    marked = sorted({seed for mark in marks for seed in _seeds_of(mark)})
+    is_single_number = len(marked) == 1 and marks[0].args == (marked[0],)
+    if not seeds and not is_single_number:
+        seeds = marked
     if seeds:
         names = [f"seed={seed}" for seed in seeds]
         metafunc.parametrize(FIXTURE, seeds, indirect=True, ids=names)
@@ -146,9 +162,8 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
         yield
         return
     if IS_REPEATED not in item.stash:
-        mark = item.get_closest_marker("sim_seed")
-        is_pinned = mark is not None and len(mark.args) == 1 and "faults" in mark.kwargs
-        schedules = {mark.args[0]: mark.kwargs["faults"]} if mark and is_pinned else {}
+        pinned = [mark for mark in reversed(_closest_marks(item)) if "faults" in mark.kwargs]
+        schedules = {seed: mark.kwargs["faults"] for mark in pinned for seed in _seeds_of(mark)}
         item.stash[SUPERVISOR] = runner.Supervisor(schedules)
     item.stash[SUPERVISOR].keeps_log = item.config.getoption("sim_report") is not None
     runner.supervisors.append(item.stash[SUPERVISOR])
@@ -184,6 +199,9 @@ def pytest_runtest_makereport(
 
         result.force_result(report := _explain(item, Attempt(error, run, report)))
     if supervisor:
+        # The attributes of a report also reach the main process of pytest-xdist.
+        report.sim_seeds = supervisor.totals.seeds
+        report.sim_fault_count = supervisor.totals.fault_count
         # pytest keeps its items until the end of the session.
         del item.stash[SUPERVISOR]
     seed = item.stash.get(SEED_OF_TEST, None)
@@ -193,7 +211,7 @@ def pytest_runtest_makereport(
 
 def _command(item: pytest.Item) -> str:
     """Return the command that runs `item` again."""
-    # The test id contains the seed only if the option was given.
+    # A test id with a seed from the option exists only if the option is given again.
     has_option = item.config.getoption("sim_seed") is not None and SEED_OF_TEST in item.stash
     option = f"--sim-seed {item.stash[SEED_OF_TEST]} " if has_option else ""
     return f"pytest {option}{shlex.quote(item.nodeid)}"
@@ -205,7 +223,11 @@ def _explain(item: pytest.Item, attempt: Attempt) -> Any:
     from coterie.sim.app.shrinking import shrink
 
     lines = []
-    if attempt.run and attempt.run.block_count and attempt.run.schedule is None:
+    can_shrink = attempt.run and attempt.run.block_count and attempt.run.schedule is None
+    if can_shrink and item.config.getoption("usepdb", default=False):
+        # The debugger opens the original failure, whose fixtures a repetition would close.
+        lines.append("The schedule was not shrunk, so that --pdb opens this run.")
+    elif can_shrink:
         # pytest-timeout could end the session during the attempts, which have their own limit.
         if cancel_timeout := getattr(item, "cancel_timeout", None):
             cancel_timeout()
@@ -262,11 +284,25 @@ def _run_phase(item: Any, when: Any, **arguments: Any) -> tuple[BaseException | 
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Show the explanations of the failures that have no traceback, as with `--tb=line`."""
+    """Show the explanations that have no traceback, as with `--tb=line`, and then the totals."""
     for report in terminalreporter.stats.get("failed", ()):
         if explanation := getattr(report, "sim_explanation", ""):
             terminalreporter.write_sep("-", f"explanation of {report.nodeid}")
             terminalreporter.write_line(explanation)
+    reports = [report for group in terminalreporter.stats.values() for report in group]
+    seeds = [seed for report in reports for seed in getattr(report, "sim_seeds", ())]
+    fault_count = sum(getattr(report, "sim_fault_count", 0) for report in reports)
+    if seeds:
+        unused = max(seeds) + 1
+        terminalreporter.write_line(
+            f"coterie simulated {_count(len(seeds), 'run')} with {_count(len(set(seeds)), 'seed')}"
+            f" and {_count(fault_count, 'fault')} from random_faults;"
+            f" try more with --sim-seed {unused}:{unused + SUGGESTED_SEED_COUNT}"
+        )
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'s' * (number != 1)}"
 
 
 def _shadowing_file() -> str:
@@ -275,6 +311,20 @@ def _shadowing_file() -> str:
 
     is_shadowed = not hasattr(coterie, "__path__") or find_spec("coterie.sim") is None
     return str(coterie.__file__) if is_shadowed else ""
+
+
+def _closest_marks(item: pytest.Item) -> list[pytest.Mark]:
+    """Return the `sim_seed` marks of the test, or else of its class, or else of its module."""
+    found = list(item.iter_markers_with_node("sim_seed"))
+    return [mark for owner, mark in found if owner is found[0][0]]
+
+
+def _seeds_of(mark: pytest.Mark) -> list[int]:
+    """Return the seeds of a `sim_seed` mark, or an empty list if the mark is malformed."""
+    if len(mark.args) != 1 or mark.kwargs.keys() - {"faults"}:
+        return []
+    seeds = mark.args[0] if isinstance(mark.args[0], range | list | tuple) else mark.args
+    return list(seeds) if all(type(seed) is int for seed in seeds) else []
 
 
 def _seeds(config: pytest.Config) -> range:

@@ -107,6 +107,38 @@ def test_named(simulated_cluster):
     assert len(re.findall(r"^ERROR .*: the mark sim_seed", done.stdout, re.MULTILINE)) == 3
 
 
+@pytest.mark.parametrize("options", [[], pytest.param(["-n1"], marks=pytest.mark.long)])
+def test_marks_select_seeds_and_the_summary_counts_applied_faults(tmp_path, options) -> None:
+    text = """
+import pytest, trio
+
+pytestmark = pytest.mark.sim_seed(range(20, 21))
+
+async def scenario(cluster):
+    async with cluster.random_faults("pause"):
+        await trio.sleep(0.5)
+
+# The second pause is skipped, because the node is already paused.
+@pytest.mark.sim_seed(7, faults=["pause n0 at 0 for 1", "pause n0 at 0.1 for 1"])
+@pytest.mark.sim_seed(range(3))
+@pytest.mark.sim_seed(1, faults=[])
+def test_own(simulated_cluster):
+    simulated_cluster(scenario, nodes=1)
+
+def test_shrunk(simulated_cluster):
+    assert simulated_cluster(scenario, nodes=1).value
+
+@pytest.mark.sim_seed(range(0))
+def test_empty(simulated_cluster):
+    pass
+"""
+    output = suite(tmp_path, text, "-rA", *options, *WITHOUT_SLOW_PLUGINS).stdout
+    assert re.findall(r"PASSED .*test_own\[seed=(\d+)", output) == ["0", "1", "2", "7"]
+    assert "again: pytest 'test_suite.py::test_shrunk[seed=20]'" in output
+    assert "1 failed, 4 passed, 1 error" in output
+    assert re.search("5 runs with 5 seeds and 4 faults .* --sim-seed 21:121", output), output
+
+
 def test_seed_range_parametrizes_simulated_tests(tmp_path: Path) -> None:
     done = suite(tmp_path, SUITE, "--sim-seed", "0:4", "-k", "not own", *WITHOUT_SLOW_PLUGINS)
     assert "2 failed, 7 passed" in done.stdout, done.stdout
@@ -140,6 +172,7 @@ def test_nothing_is_there():
 """
     done = suite(tmp_path, text, *WITHOUT_SLOW_PLUGINS)
     assert "1 passed" in done.stdout, done.stdout + done.stderr
+    assert "--sim-seed" not in done.stdout
 
 
 @pytest.mark.long

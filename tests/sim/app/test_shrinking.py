@@ -163,6 +163,40 @@ def test_flaky(simulated_cluster):
     assert "assert 1 > 1" in output or "1 calls" in output
 
 
+UNREPEATABLE = """
+import pytest, trio
+calls = []
+
+@pytest.fixture
+def database():
+    state = ["open"]
+    yield state
+    state.clear()
+
+def test_fails(simulated_cluster, database):
+    async def scenario(cluster):
+        calls.append(1)
+        cluster["n0"].map("m")["key"] = len(calls)
+        async with cluster.random_faults("pause"):
+            await trio.sleep(1)
+        assert not database
+    simulated_cluster(scenario, nodes=2)
+"""
+
+
+def test_repetition_with_the_same_error_but_other_writes_is_not_shrunk(tmp_path):
+    output = run_suite(tmp_path, UNREPEATABLE)
+    assert "The failure did not reproduce" in output
+    assert "sim_seed(" not in output
+
+
+def test_debugger_opens_the_printed_run_with_its_fixtures(tmp_path):
+    (tmp_path / ".pdbrc").write_text("p calls, database\ncontinue\n")
+    output = run_suite(tmp_path, UNREPEATABLE, "--pdb")
+    assert "([1], ['open'])" in output
+    assert "--pdb opens this run" in output
+
+
 @pytest.mark.long
 def test_unittest_case_with_two_runs_is_shrunk(tmp_path):
     text = """
