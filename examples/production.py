@@ -25,9 +25,18 @@ class Flag(BaseModel, extra="allow"):
     enabled: bool
 
 
-def create_app(node: AsyncioNode, acks: int = 1) -> FastAPI:
-    """Build the application. Tests pass a simulated node."""
-    app = FastAPI()
+def create_app(node: AsyncioNode, acks: int = 1, health: str | None = None) -> FastAPI:
+    """Build the application. Tests pass a simulated node, and no `health` address."""
+
+    @asynccontextmanager
+    async def lifespan(_: FastAPI) -> AsyncIterator[None]:
+        async with node:
+            if health is not None:
+                attach(node, health=health)
+            await node.wait_ready(timeout=300)
+            yield
+
+    app = FastAPI(lifespan=lifespan)
 
     @app.put("/flags/{name}")
     async def put_flag(name: str, flag: Flag) -> None:
@@ -58,15 +67,5 @@ def main() -> FastAPI:
         min_members=int(os.environ.get("SHOP_MIN_MEMBERS", "1")),
         tags={"zone": os.environ.get("SHOP_ZONE", socket.gethostname())},
     )
-    node = AsyncioNode(config)
-
-    @asynccontextmanager
-    async def lifespan(_: FastAPI) -> AsyncIterator[None]:
-        async with node:
-            attach(node, health="0.0.0.0:7849")
-            await node.wait_ready(timeout=300)
-            yield
-
-    app = create_app(node, acks=int(os.environ.get("SHOP_ACKS", "1")))
-    app.router.lifespan_context = lifespan
-    return app
+    acks = int(os.environ.get("SHOP_ACKS", "1"))
+    return create_app(AsyncioNode(config), acks, health="0.0.0.0:7849")
