@@ -71,6 +71,8 @@ class Guarded:
         A shared lock, which several threads may take, must also provide `retry_while_starting`.
         """
         self.lock = lock
+        self.locks_reads: bool = lock.shared
+        """Whether `open` returns thread-safe views."""
         self._opened: dict[tuple[str, type[Replicated]], Any] = {}
         self._views: WeakValueDictionary[int, Any] = WeakValueDictionary()
         self._view_count = 0
@@ -99,7 +101,7 @@ class Guarded:
         opened = store.open(name, kind)
         opened._lock = self.lock
         # Use a subclass only when necessary, because applications may check the exact type.
-        view = self._locked_view(opened) if self.lock.shared else opened
+        view = self._locked_view(opened) if self.locks_reads else opened
         if len(self._opened) >= MAX_CACHED_VALUES:
             self._opened.clear()
         self._opened[name, kind] = view

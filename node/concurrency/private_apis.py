@@ -90,6 +90,22 @@ def run_queue(error_type: type[Exception]) -> deque[trio.lowlevel.Task]:
     return _scheduler_part("GLOBAL_RUN_CONTEXT.runner.runq", error_type)  # type: ignore[no-any-return]
 
 
+def enclosing_scopes(task: trio.lowlevel.Task) -> Iterator[trio.CancelScope]:
+    """Yield the cancel scopes around `task`, innermost first, or none if trio hides them."""
+    with suppress(AttributeError):
+        status: Any = task._cancel_status
+        while status is not None:
+            yield status._scope
+            status = status.parent
+
+
+def worker_thread_module() -> Any:
+    """Return the module behind `trio.to_thread` and `trio.from_thread`, or None if it differs."""
+    module = getattr(trio, "_threads", None)
+    is_known = hasattr(module, "start_thread_soon") and hasattr(module, "_send_message_to_trio")
+    return module if is_known else None
+
+
 def _scheduler_part(path: str, error_type: type[Exception]) -> Any:
     try:
         return attrgetter(f"_core._run.{path}")(trio)

@@ -15,20 +15,21 @@ MAX_HANDLER_THREADS = 16
 
 
 def in_worker_thread(function: Answerer) -> Answerer:
-    """Wrap a query handler so that it runs in a worker thread.
+    """Wrap a query handler so that it runs in a worker thread."""
+    limiter = trio.CapacityLimiter(MAX_HANDLER_THREADS)
+    run = partial(trio.to_thread.run_sync, abandon_on_cancel=True, limiter=limiter)
+    return lambda question: run(call_handler, function, question)
+
+
+def call_handler(function: Answerer, question: Question) -> Any:
+    """Return the response of `function` to `question`.
 
     A `sys.exit()` in the handler fails the query but does not stop the node, just as it would not
     stop the process from any other thread.
     """
-
-    def answer(question: Question) -> Any:
-        try:
-            return function(question)
-        except SystemExit as error:
-            raise NodeError(
-                "the query handler called sys.exit(), which cannot exit the process from a thread"
-            ) from error
-
-    limiter = trio.CapacityLimiter(MAX_HANDLER_THREADS)
-    run = partial(trio.to_thread.run_sync, abandon_on_cancel=True, limiter=limiter)
-    return lambda question: run(answer, question)
+    try:
+        return function(question)
+    except SystemExit as error:
+        raise NodeError(
+            "the query handler called sys.exit(), which cannot exit the process from a thread"
+        ) from error

@@ -19,11 +19,12 @@ network, the disks and randomness are simulated, and all derive from the seed.
 
     print(run(main, seed=7).trace_hash)
 
-With `backend="asyncio"`, `main` is asyncio code, which runs on the loop in `event_loop.py`.
+With `backend="asyncio"`, `main` is asyncio code, which runs on the loop in `event_loop.py`. With
+`backend="blocking"`, the cluster's `program` is code for a `BlockingNode` (`blocking_node.py`).
 
 Equal hashes mean that two runs were identical, down to each task step. A seed produces the same run
-in any process and under any `PYTHONHASHSEED`, provided that the program avoids threads, real I/O,
-real time and the other sources of nondeterminism that `docs/reference/simulator.md` lists.
+in any process and under any `PYTHONHASHSEED`, provided that the program avoids threads, real I/O
+and the other sources of nondeterminism that `docs/reference/simulator.md` lists.
 """
 
 from coterie.sim.app.cluster import SimulatedCluster

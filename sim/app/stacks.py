@@ -1,0 +1,33 @@
+"""Finds the lines at which the application's tasks are waiting."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator
+from traceback import StackSummary
+from types import FrameType
+from typing import Any
+
+from coterie.sim.app.world import module_of
+
+LIBRARIES = sys.stdlib_module_names | {"anyio", "coterie", "coterie_pytest", "outcome", "trio"}
+
+MAX_STACKS = 6
+
+
+def awaited_frames(coroutine: Any) -> Iterator[FrameType]:
+    """Yield the frames of a suspended coroutine, outermost first."""
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        yield frame
+        coroutine = coroutine.cr_await
+
+
+def describe_waits(stacks: Iterable[Iterable[FrameType]]) -> str:
+    """Return the application's part of the first distinct `stacks`, formatted like tracebacks."""
+    texts: dict[str, None] = {}
+    for stack in stacks:
+        frames = [frame for frame in stack if module_of(frame).partition(".")[0] not in LIBRARIES]
+        if frames and len(texts) < MAX_STACKS:
+            lines = StackSummary.extract((frame, frame.f_lineno) for frame in frames).format()
+            texts["\nwaiting at:\n" + "".join(lines).rstrip()] = None
+    return "".join(texts)

@@ -1,0 +1,103 @@
+"""Replaces functions of the standard library wherever a module has stored them.
+
+Setting `time.monotonic` alone would miss `from time import monotonic`, and a default argument such
+as the `timer` of a cache.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from types import BuiltinFunctionType, FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+UNCHANGED_PACKAGES = sys.stdlib_module_names - {"os", "random", "sched", "time"} | {"coterie"}
+"""The packages that keep the real functions. `queue`, for example, times real waits with them."""
+
+REPLACEABLE_NAMES = {"monotonic", "monotonic_ns", "sleep", "time", "time_ns", "urandom"}
+
+
+class Reference(NamedTuple):
+    """An attribute that holds a replaceable function, or default arguments that include one."""
+
+    owner: object
+    name: str
+
+
+class ModuleScan(NamedTuple):
+    """The references of a module, which are valid until the module gains a name or is reloaded."""
+
+    spec: object
+    size: int
+    references: list[Reference]
+
+
+_scans: dict[str, ModuleScan] = {}
+
+
+@contextmanager
+def replaced(owner: object, name: str, value: object) -> Iterator[None]:
+    """Set an attribute during the block. If the block sets it too, that value remains."""
+    original = getattr(owner, name)
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        if getattr(owner, name, None) is value:
+            setattr(owner, name, original)
+
+
+@contextmanager
+def replaced_everywhere(stand_ins: Mapping[Any, Callable[..., Any]]) -> Iterator[None]:
+    """Replace each built-in function among the keys of `stand_ins` during the block."""
+
+    def substitute(value: Any) -> Any:
+        return stand_ins.get(value, value) if _is_replaceable(value) else value
+
+    with ExitStack() as stack:
+        for owner, name in _find_references():
+            value: Any = getattr(owner, name, None)
+            if name == "__defaults__":
+                stack.enter_context(replaced(owner, name, tuple(map(substitute, value))))
+            elif name == "__kwdefaults__":
+                defaults = {key: substitute(default) for key, default in value.items()}
+                stack.enter_context(replaced(owner, name, defaults))
+            elif substitute(value) is not value:
+                stack.enter_context(replaced(owner, name, substitute(value)))
+        yield
+
+
+def _find_references() -> Iterator[Reference]:
+    for name, module in list(sys.modules.items()):
+        if type(module) is ModuleType and name.partition(".")[0] not in UNCHANGED_PACKAGES:
+            spec = vars(module).get("__spec__")
+            size = len(vars(module))
+            scan = _scans.get(name)
+            if scan is None or scan.spec is not spec or scan.size != size:
+                scan = ModuleScan(spec, size, list(_scan(module)))
+                _scans[name] = scan
+            yield from scan.references
+
+
+def _scan(owner: object) -> Iterator[Reference]:
+    """Yield the references in a module or a class."""
+    # `isinstance` would evaluate lazy proxies, such as Django's settings.
+    for name, value in list(vars(owner).items()):
+        if type(value) is FunctionType:
+            if value.__defaults__ and any(map(_is_replaceable, value.__defaults__)):
+                yield Reference(value, "__defaults__")
+            if value.__kwdefaults__ and any(map(_is_replaceable, value.__kwdefaults__.values())):
+                yield Reference(value, "__kwdefaults__")
+        elif type(owner) is ModuleType and issubclass(type(value), type):
+            if vars(value).get("__module__") == owner.__name__:
+                yield from _scan(value)
+        elif _is_replaceable(value):
+            yield Reference(owner, name)
+        # The name counts too, because freezegun may have replaced the function for now.
+        if type(owner) is ModuleType and name in REPLACEABLE_NAMES:
+            yield Reference(owner, name)
+
+
+def _is_replaceable(value: object) -> bool:
+    return type(value) is BuiltinFunctionType and value.__name__ in REPLACEABLE_NAMES

@@ -1,0 +1,247 @@
+"""Makes the clocks and the entropy of the standard library follow the simulated hosts.
+
+Each call of a stand-in decides whether its caller is simulated. A stand-in that the application
+keeps is therefore real in other threads, in a forked child and after the run.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from random import Random
+from traceback import walk_stack
+from types import BuiltinFunctionType, FrameType
+from typing import Any
+
+from trio.testing import MockClock
+
+from coterie.sim.app.pauses import current_process
+from coterie.sim.app.polling import BUSY_PAUSE_SECONDS
+from coterie.sim.app.stand_ins import replaced, replaced_everywhere
+from coterie.sim.environment.clocks import WALL_CLOCK_START_NS
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.environment.random_streams import stream
+from coterie.sim.errors import SimTimeout
+
+REAL_CLOCK_CALLERS = (
+    "_pytest.",
+    "asyncio.base_events",
+    "coterie.adapters.host_agent.",
+    "coterie.crdt.",
+    "coterie.node.",
+    __name__,
+)
+"""The modules that keep real time. A simulated node or event loop has a clock of its own, so these
+callers belong to a real one, such as a `BlockingNode` that a fixture has started."""
+
+MAX_POLLS_PER_INSTANT = 10_000
+"""How often code that never waits may read a clock or call a `BlockingNode` before time passes."""
+
+MAX_REAL_SLEEP_SECONDS = 0.01
+"""How long `time.sleep` lets real threads run, if its caller cannot wait in virtual time."""
+
+
+class _ThreadState(threading.local):
+    world: World | None = None
+    wait: Callable[[float], None] | None = None
+    """Lets virtual seconds pass. It is set only while a blocking program is running."""
+    slept_seconds: float | None = None
+    """How far the clocks of a worker thread's job are ahead. None outside such a job."""
+
+
+thread_state = _ThreadState()
+
+
+class World:
+    """The clocks and the entropy that the application sees during one run."""
+
+    def __init__(self, seed: int) -> None:
+        self.clock = MockClock(autojump_threshold=0)
+        self.real_functions: list[str] = []
+        """The functions that do not follow the simulation in this run."""
+        self._seed = seed
+        self._limit = 0.0
+        self._pid: int | None = None
+        """The process of the run. None unless the run is in progress."""
+        self._is_real = False
+        self._streams: dict[object, Random] = {}
+        self._polled_at = 0.0
+        self._polls = 0
+
+    @contextmanager
+    def installed(self, limit: float, *, is_real: bool) -> Iterator[None]:
+        """Simulate the calling thread. With `is_real`, only blocking programs' sleep is virtual."""
+        self._limit = limit
+        self._is_real = is_real
+        with ExitStack() as stack:
+            stack.enter_context(replaced(self, "_pid", os.getpid()))
+            stack.enter_context(replaced(thread_state, "world", self))
+            names = ["sleep"]
+            if is_real:
+                self.real_functions += ["time.time", "time.monotonic", "datetime.now", "date.today"]
+                self.real_functions += ["uuid4", "secrets", "os.urandom", "trio.to_thread"]
+            else:
+                names += ["urandom", "monotonic", "monotonic_ns"]
+                names += self._install_wall_clock(stack)
+            stand_ins = {}
+            for name in names:
+                module = os if name == "urandom" else time
+                function = getattr(module, name)
+                real = function.real if isinstance(function, StandIn) else function
+                if isinstance(real, BuiltinFunctionType):
+                    stand_ins[real] = StandIn(name, real)
+                else:
+                    self.real_functions.append(f"{module.__name__}.{name}")
+            stack.enter_context(replaced_everywhere(stand_ins))
+            yield
+
+    def _install_wall_clock(self, stack: ExitStack) -> list[str]:
+        """Let time-machine ask this world, or return the functions that need stand-ins instead."""
+        try:
+            import time_machine
+        except ImportError:
+            self.real_functions.append("datetime.now")
+            # Earlier versions of `date.today` call `time.time`.
+            if sys.version_info >= (3, 14):
+                self.real_functions.append("date.today")
+            return ["time", "time_ns"]
+        # A test that has set the time keeps control of it.
+        is_mocked = not isinstance(time.time, BuiltinFunctionType | StandIn)
+        if is_mocked or time_machine.escape_hatch.is_travelling():
+            self.real_functions += ["time.time", "datetime.now", "date.today"]
+            return []
+        # Other threads see the destination until the stand-in is set, so it is the present.
+        traveller: Any = stack.enter_context(time_machine.travel(time.time()))
+        traveller.time_ns = StandIn("time_ns", _read_real_time_ns)
+        # time-machine ends the latest travel, which may be one that the test began during the run.
+        stack.callback(time_machine.traveller_stack.sort, key=lambda each: each is traveller)
+        return []
+
+    def is_simulated(self, name: str, caller: FrameType) -> bool:
+        """Return whether the function `name` follows the simulation when `caller` calls it."""
+        if self._pid != os.getpid():
+            return False
+        if self._is_real:
+            return name == "sleep" and thread_state.wait is not None
+        if name == "urandom":
+            return not _needs_real_entropy(caller)
+        return not module_of(caller).startswith(REAL_CLOCK_CALLERS)
+
+    def on_poll(self) -> None:
+        """Let some time pass if the application keeps polling without ever waiting."""
+        now = self.clock.current_time()
+        self._polls = self._polls + 1 if now == self._polled_at else 1
+        self._polled_at = now
+        if self._polls % MAX_POLLS_PER_INSTANT == 0:
+            self.sleep(BUSY_PAUSE_SECONDS)
+
+    def stall(self, seconds: float) -> None:
+        """Advance the clock while no task can run."""
+        if self.clock.current_time() > self._limit:
+            raise SimTimeout(
+                f"the code still blocks after {self._limit:g} virtual seconds;"
+                ' try: await a sleep, or pass backend="blocking"'
+            )
+        self.clock.jump(seconds)
+
+    # The simulated functions, under their names in `time` and `os`.
+
+    def sleep(self, seconds: float) -> None:
+        """Let `seconds` pass on the caller's clocks."""
+        if not seconds >= 0:
+            raise ValueError("sleep length must be non-negative")
+        if thread_state.wait is not None:
+            thread_state.wait(seconds)
+            return
+        time.sleep(min(seconds, MAX_REAL_SLEEP_SECONDS))
+        if thread_state.slept_seconds is None:
+            self.stall(seconds)
+        else:
+            thread_state.slept_seconds += seconds
+
+    def monotonic(self) -> float:
+        """Return the virtual time in seconds."""
+        self.on_poll()
+        return self.clock.current_time() + (thread_state.slept_seconds or 0)
+
+    def monotonic_ns(self) -> int:
+        """Return the virtual time in nanoseconds."""
+        return round(self.monotonic() * SECOND)
+
+    def time(self) -> float:
+        """Return the wall-clock time of the caller's host in seconds."""
+        return self.time_ns() / SECOND
+
+    def time_ns(self) -> int:
+        """Return the wall-clock time of the caller's host in nanoseconds."""
+        return WALL_CLOCK_START_NS + self.monotonic_ns() + getattr(current_process.get(), "skew", 0)
+
+    def urandom(self, size: int) -> bytes:
+        """Return the next `size` bytes from the stream of the caller's process."""
+        host: Any = current_process.get()
+        key = (host.seed, host.name, host.boots) if hasattr(host, "boots") else (self._seed, "", 0)
+        if key not in self._streams:
+            self._streams[key] = stream(*key, "application entropy")
+        return self._streams[key].randbytes(size)
+
+
+class StandIn:
+    """Calls a method of `World`, or else `real`. Like a built-in, it never binds as a method."""
+
+    def __init__(self, name: str, real: Callable[..., Any]) -> None:
+        self.__name__ = name
+        self.real = real
+
+    def __call__(self, *args: Any) -> Any:
+        """Call the function that applies to the caller."""
+        __tracebackhide__ = True
+        world = thread_state.world
+        if world is not None and world.is_simulated(self.__name__, sys._getframe(1)):
+            return getattr(world, self.__name__)(*args)
+        return self.real(*args)
+
+
+@contextmanager
+def worker_job(world: World | None) -> Iterator[None]:
+    """Run the block as the job of a worker thread, which takes no virtual time in `world`."""
+    with replaced(thread_state, "world", world):
+        thread_state.slept_seconds = 0.0
+        try:
+            yield
+        finally:
+            thread_state.slept_seconds = None
+
+
+def module_of(frame: FrameType) -> str:
+    """Return the name of the module whose code `frame` runs."""
+    return str(frame.f_globals.get("__name__"))
+
+
+def _read_real_time_ns() -> int:
+    try:
+        return int(sys.modules["time_machine"].escape_hatch.time.time_ns())
+    except ValueError:
+        # The run has ended while another thread was in this call.
+        return time.time_ns()
+
+
+def _needs_real_entropy(caller: FrameType) -> bool:
+    """Return whether the bytes that `caller` asks for could be used outside the run.
+
+    A simulated node has its own entropy, so coterie asks only on behalf of real nodes and files. A
+    module keeps what it draws during its import, such as the key of `multiprocessing`.
+    """
+    modules = (module_of(frame) for frame, _ in walk_stack(caller))
+    origin = next((name for name in modules if name not in ("random", "secrets", "uuid")), "")
+    if origin.startswith("coterie.") and not origin.startswith("coterie.sim."):
+        return True
+    for name in modules:
+        if name == "coterie.sim.app.runner":
+            break
+        if name == "importlib._bootstrap":
+            return True
+    return False

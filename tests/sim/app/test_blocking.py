@@ -1,0 +1,190 @@
+"""Programs for `BlockingNode` run in virtual time."""
+
+import threading
+import time
+from contextlib import suppress
+from uuid import uuid4
+
+import pytest
+import trio
+
+from coterie.node import BlockingNode, Config, Node, NodeClosed
+from coterie.sim import SimError, SimTimeout
+from coterie.sim.app import SimulatedCluster, run
+
+
+async def idle(_):
+    await trio.sleep(30)
+
+
+def simulate(program, scenario=idle, nodes=1, **options):
+    async def main():
+        async with SimulatedCluster(nodes, program=program) as cluster:
+            assert type(cluster["n0"]) is Node
+            return await scenario(cluster)
+
+    return run(main, backend="blocking", **options)
+
+
+def test_seed_repeats_a_run_with_faults():
+    def program(node):
+        with node:
+            while True:
+                with node.leadership("chief"):
+                    time.sleep(2)
+                node.set("jobs").add(uuid4().hex)
+                node.sync(acks=2, timeout=60)
+
+    async def scenario(cluster):
+        async with cluster.random_faults():
+            await trio.sleep(30)
+        with cluster["n0"].batch():
+            cluster["n0"].counter("checks").increment()
+        return cluster["n0"].set("jobs").value
+
+    first = simulate(program, scenario, 3)
+    assert first.value
+    assert first == simulate(program, scenario, 3)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda node: node.sync(acks=9, timeout=7),
+        lambda node: list(node.watch("nothing", timeout=7)),
+        lambda node: node.broadcasts().get(7),
+        lambda node: node.presence("lobby").watch().get(7),
+        lambda node: node.leadership("chief", timeout=7).__enter__(),
+    ],
+)
+def test_timeouts_are_virtual(call):
+    waited = []
+
+    def program(node):
+        with node.leadership("chief"):
+            start = time.monotonic()
+            with pytest.raises(TimeoutError):
+                call(node)
+            waited.append(time.monotonic() - start)
+
+    simulate(program)
+    assert waited == [pytest.approx(7)]
+
+
+def test_programs_exchange_data_and_leave():
+    seen = []
+
+    def program(node):
+        def answer(question):
+            time.sleep(1)
+            return node.sharded("carts").get("ann")
+
+        node.answer("cart", answer)
+        if node.name == "n0":
+            threading.Event().wait(10)
+            node.sharded("carts").put("ann", "milk")
+            node.broadcast("done")
+            with node.batch():
+                node.flag("go").enable()
+                time.sleep(0.01)
+            return
+        with node:
+            next(node.broadcasts("done"))
+            while not node.flag("go").value:
+                pass
+            seen.extend(response.payload for response in node.query("cart"))
+        seen.append(node.phase)
+
+    simulate(program, nodes=2)
+    assert seen == ["milk", "milk", "left"]
+
+
+def test_pause_freezes_the_program():
+    woke = []
+
+    def program(node):
+        time.sleep(2)
+        woke.append(round(time.monotonic()))
+
+    async def scenario(cluster):
+        await trio.sleep(1)
+        cluster.pause("n0")
+        await trio.sleep(8)
+        cluster.resume("n0")
+        await trio.sleep(1)
+
+    simulate(program, scenario)
+    assert woke == [9]
+
+
+@pytest.mark.parametrize("is_crash", [True, False])
+def test_cleanup_can_write_and_wait_only_after_a_leave(is_crash):
+    log = []
+
+    def program(node):
+        try:
+            list(node.broadcasts())
+            log.append("survived")
+        finally:
+            with suppress(NodeClosed):
+                node.counter("stops").increment()
+                log.append("wrote")
+            time.sleep(1)
+            log.append("waited")
+
+    async def scenario(cluster):
+        await trio.sleep(1)
+        if is_crash:
+            cluster.crash("n0")
+        else:
+            await cluster.leave("n0")
+        await trio.sleep(5)
+
+    simulate(program, scenario)
+    assert log == ([] if is_crash else ["wrote", "waited"])
+
+
+def test_timeout_shows_and_ends_a_program_that_catches_everything():
+    def program(node):
+        while True:
+            with suppress(BaseException):
+                time.sleep(77)
+
+    with pytest.raises(SimTimeout, match=r"in program\n +time.sleep\(77\)"):
+        simulate(program, limit=5)
+
+
+@pytest.mark.parametrize(
+    "prepare",
+    [
+        lambda node: node.members,
+        lambda node: node.sync,
+        lambda node: node.counter("jobs").increment,
+        lambda node: node.map("jobs").__len__,
+    ],
+)
+def test_call_from_a_thread_fails_the_run(prepare):
+    def work(call):
+        with suppress(Exception):
+            call()
+
+    def program(node):
+        thread = threading.Thread(target=work, args=[prepare(node)])
+        thread.start()
+        thread.join()
+
+    with pytest.raises(SimError, match="thread that the program has started"):
+        simulate(program)
+
+
+@pytest.mark.parametrize(
+    ("program", "message"),
+    [
+        (lambda _: BlockingNode(Config(bind="127.0.0.1:0")).start(), "real node"),
+        (idle, "async program"),
+    ],
+)
+def test_unsuitable_program_is_rejected(program, message):
+    with pytest.raises(ExceptionGroup) as caught:
+        simulate(program)
+    assert caught.group_contains(SimError, match=message)
