@@ -62,7 +62,8 @@ class SimulatedClusters:
         *,
         limit: float | None = None,
         keep: bool = False,
-        backend: Literal["trio", "asyncio"] = "trio",
+        backend: Literal["trio", "asyncio", "blocking"] = "trio",
+        real_time_and_entropy: bool = False,
         **cluster: Any,
     ) -> Outcome[Any]:
         """Run `scenario(cluster)` in virtual time on a converged cluster.
@@ -72,7 +73,9 @@ class SimulatedClusters:
             nodes: The number of nodes.
             limit: Passed to `coterie.sim.app.run`.
             keep: Passed to `coterie.sim.app.run`.
-            backend: The library that `scenario` and `program` use: "trio" or "asyncio".
+            backend: "trio" or "asyncio" for `scenario` and `program`, or "blocking" for a trio
+                `scenario` and a `program` that uses a `BlockingNode`.
+            real_time_and_entropy: Passed to `coterie.sim.app.run`.
             **cluster: Further arguments of `SimulatedCluster`, such as `faults` or `program`.
         """
         # pytest omits this frame from a traceback.
@@ -92,7 +95,14 @@ class SimulatedClusters:
                 return await scenario(running)
 
         limit = DEFAULT_RUN_LIMIT_SECONDS if limit is None else limit
-        return run(main, seed=self.seed, limit=limit, keep=keep, backend=backend)
+        return run(
+            main,
+            seed=self.seed,
+            limit=limit,
+            keep=keep,
+            backend=backend,
+            real_time_and_entropy=real_time_and_entropy,
+        )
 
 
 @pytest.fixture
