@@ -1,6 +1,7 @@
 """Tests for generated faults and for pauses, under trio and asyncio."""
 
 import asyncio
+import time
 from collections import Counter
 from itertools import takewhile
 
@@ -134,6 +135,27 @@ def test_crash_after_sync_destroys_a_confirmed_write_without_a_disk_or_a_copy(
 
     assert run_with(["crash n1 synced at 1 for 0.5"], main, backend=backend).value == survivors
     assert steps == ["confirmed"]
+
+
+def test_crash_after_sync_lets_a_blocking_program_confirm_its_write():
+    confirmed = []
+
+    def program(node):
+        time.sleep(2)
+        while True:
+            node.counter("points").increment()
+            node.sync(acks=1, timeout=5)
+            confirmed.append(node.name)
+            time.sleep(0.01)
+
+    async def main():
+        async with SimulatedCluster(1, program=program, data_dir=None) as cluster:
+            async with cluster.random_faults():
+                await trio.sleep(3)
+            return cluster["n0"].counter("points").value
+
+    assert run_with(["crash n0 synced at 1 for 0.5"], main, backend="blocking").value == 0
+    assert confirmed == ["n0"]
 
 
 def test_only_the_named_kinds_occur():
