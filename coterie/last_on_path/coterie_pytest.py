@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 
 FIXTURE = "simulated_cluster"
 RUNNER = "coterie.sim.app.runner"
+INSTALL_HINT = "; try: install coterie with the extra sim"
 SUGGESTED_SEED_COUNT = 100
 SEED_OF_TEST: pytest.StashKey[int] = pytest.StashKey()
 SUPERVISOR: pytest.StashKey[Supervisor] = pytest.StashKey()
@@ -212,6 +213,7 @@ def pytest_runtest_makereport(
         # The attributes of a report also reach the main process of pytest-xdist.
         report.sim_seeds = supervisor.totals.seeds
         report.sim_fault_count = supervisor.totals.fault_count
+        report.sim_real_functions = sorted(supervisor.totals.real_functions)
         # pytest keeps its items until the end of the session.
         del item.stash[SUPERVISOR]
     seed = item.stash.get(SEED_OF_TEST, None)
@@ -309,6 +311,9 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
             f" and {_count(fault_count, 'fault')} from random_faults;"
             f" try more with --sim-seed {unused}:{unused + SUGGESTED_SEED_COUNT}"
         )
+    if real := {name for report in reports for name in getattr(report, "sim_real_functions", ())}:
+        hint = "" if find_spec("time_machine") else INSTALL_HINT
+        terminalreporter.write_line(f"These functions stayed real: {', '.join(sorted(real))}{hint}")
 
 
 def _count(number: int, noun: str) -> str:

@@ -126,7 +126,7 @@ def test_own(simulated_cluster):
     simulated_cluster(scenario, nodes=1)
 
 def test_shrunk(simulated_cluster):
-    assert simulated_cluster(scenario, nodes=1).value
+    assert simulated_cluster(scenario, nodes=1, real_time_and_entropy=True).value
 
 @pytest.mark.sim_seed(range(0))
 def test_empty(simulated_cluster):
@@ -137,6 +137,7 @@ def test_empty(simulated_cluster):
     assert "again: pytest 'test_suite.py::test_shrunk[seed=20]'" in output
     assert "1 failed, 4 passed, 1 error" in output
     assert re.search("5 runs with 5 seeds and 4 faults .* --sim-seed 21:121", output), output
+    assert re.search("stayed real: .*datetime.now.*uuid4", output)
 
 
 def test_seed_range_parametrizes_simulated_tests(tmp_path: Path) -> None:
