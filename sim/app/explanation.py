@@ -1,95 +1,70 @@
-"""Explains a failed run in about one screen: its faults, the writes that matter, and the result.
-
-A run has thousands of writes, so the explanation has to choose. It prefers the writes that were
-lost or destroyed, and among those the writes to names that the failure mentions. Then come the
-writes around each fault.
-"""
+"""Explains a failed run in about one screen: its faults, the writes that matter, and the result."""
 
 from __future__ import annotations
 
-import re
-import reprlib
+import math
 from ast import literal_eval
-from bisect import bisect_left
-from collections.abc import Iterable, Iterator
-from itertools import chain, groupby, islice, zip_longest
-from traceback import extract_tb
+from collections import Counter
+from collections.abc import Iterator
+from itertools import groupby
 from typing import Any, NamedTuple
 
 from coterie.crdt.core.values import DELETED
-from coterie.node.errors import leaf_exceptions
 from coterie.sim.analysis.labels import Category, Labeler, describe_cut
 from coterie.sim.app.history import History
-from coterie.sim.app.writes import COUNTERS, NO_KEY, AppWrite, Place
+from coterie.sim.app.relevance import Selection
+from coterie.sim.app.wording import abbreviate, describe, label
+from coterie.sim.app.writes import COUNTERS, Place, prefixes
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.faults import Faults
 from coterie.sim.environment.trace import Kind, Record
 from coterie.sim.value_paths import values_equal
 
 MAX_FAULT_LINES = 12
-MAX_NOTE_LINES = 6
-MAX_WRITE_LINES = 14
-MAX_MARKED_WRITES = 4
+MAX_LISTED_NAMES = 4
 MAX_VALUE_LINES = 4
 
 HEADING = "What happened in the simulated cluster"
-
-_short = reprlib.Repr()
-_short.maxstring = _short.maxother = _short.maxlong = 40
-_short.maxlevel = 2
 
 
 class Line(NamedTuple):
     """One line of the timeline. Lines sort by their position in the trace."""
 
     position: int
-    order: int
+    order: float
     """Orders the lines at one position. Writes precede the trace event at their position."""
     at: int
     text: str
 
 
+def select(history: History, nodes: int, faults: Faults, error: BaseException) -> Selection:
+    """Return the writes and notes that explain `error`."""
+    positions = [line.position for line in _fault_lines(history, nodes, faults)]
+    return Selection(history, error, positions[-MAX_FAULT_LINES:])
+
+
 def explain(history: History, nodes: int, faults: Faults, error: BaseException) -> str:
     """Return the explanation of a run that has failed with `error`."""
-    history.mark_lost_writes()
-    mentioned = _mentioned_words(error)
-    fault_lines = [*_fault_lines(history, nodes, faults)]
-    shown_faults = fault_lines[-MAX_FAULT_LINES:]
-    writes = choose_writes(history, [line.position for line in shown_faults], mentioned)
-    order = {id(write): index for index, write in enumerate(history.writes)}
-    lines = [
-        *shown_faults,
-        *(
-            Line(n.position, -1, n.at, f"{n.node} {n.text}")
-            for n in history.notes[-MAX_NOTE_LINES:]
-        ),
-        *(Line(w.position, order[id(w)], w.at, f"{w.node} {describe(w)}") for w in writes),
-    ]
+    shown = select(history, nodes, faults, error)
+    fault_lines = list(_fault_lines(history, nodes, faults))
+    lines = fault_lines[-MAX_FAULT_LINES:]
+    lines += [Line(n.position, n.order, n.at, f"{n.node} {n.text}") for n in shown.notes]
+    for write in shown.writes:
+        action = describe(write, with_mark=write in shown.marked)
+        if write in shown.guesses and (rival := write.lost_to):
+            action += f" (concurrent with {rival.node} at {rival.at / SECOND:.3f} s)"
+        lines.append(Line(write.position, write.order, write.at, f"{write.node} {action}"))
     text = [f"{HEADING}:", *(f"{line.at / SECOND:9.3f} s  {line.text}" for line in sorted(lines))]
     text.append(f"{(history.ended_at or 0) / SECOND:9.3f} s  the run ends")
-    text += _omissions(history, writes, len(fault_lines) - len(shown_faults))
-    return "\n".join([*text, *_final_values(history, writes, mentioned)])
+    text += _basis(shown)
+    text += _omissions(history, shown, len(fault_lines[:-MAX_FAULT_LINES]))
+    return "\n".join([*text, *_final_values(history, shown)])
 
 
 def remove_explanations(error: BaseException) -> None:
     """Remove the notes that `explain` has produced from `error`."""
     if notes := getattr(error, "__notes__", None):
         notes[:] = [note for note in notes if not str(note).startswith(HEADING)]
-
-
-def _mentioned_words(error: BaseException) -> set[str]:
-    """Return the words in the message of `error` and in the line of code that raised it."""
-    words: set[str] = set()
-    for leaf in leaf_exceptions(error):
-        lines = [frame.line or "" for frame in extract_tb(leaf.__traceback__)[-1:]]
-        words.update(re.findall(r"\w+", " ".join([*map(str, leaf.args), *lines])))
-    return words
-
-
-def _relevance(place: Place, mentioned: set[str]) -> int:
-    """Return how many of the name and the key of `place` are mentioned."""
-    parts = [*place.names, *([] if place.key is NO_KEY else [place.key])]
-    return sum(mentioned.issuperset(re.findall(r"\w+", str(part)) or [""]) for part in parts)
 
 
 # Faults.
@@ -114,7 +89,7 @@ def _fault_lines(history: History, nodes: int, faults: Faults) -> Iterator[Line]
             rows.append((position, record, text))
     for (at, text), group in groupby(rows, lambda row: (row[1].at, row[2])):
         positions, records, _ = zip(*group, strict=True)
-        yield Line(positions[0], len(history.writes), at, f"* {_subject(records, nodes)}{text}")
+        yield Line(positions[0], math.inf, at, f"* {_subject(records, nodes)}{text}")
 
 
 def _subject(records: tuple[Record, ...], nodes: int) -> str:
@@ -131,129 +106,48 @@ def _subject(records: tuple[Record, ...], nodes: int) -> str:
     return f"{len(records)} links: each "
 
 
-# Writes.
+# What was chosen, and what was left out.
 
 
-def choose_writes(history: History, faults: list[int], mentioned: set[str]) -> list[AppWrite]:
-    """Return the writes to show. `faults` has the positions at which a fault began or ended."""
+def _basis(shown: Selection) -> Iterator[str]:
+    if shown.reads:
+        names = dict.fromkeys(label(Place("", path[:1])) for path in reversed(shown.reads))
+        yield f"The failing code last read: {_listing(list(names))}."
+    if not shown.is_related:
+        yield "No write points to a cause: none matches the failing code's last reads or message."
+    elif not shown.marked:
+        yield "No conflict points to a cause: none was found in the values concerned."
+    if shown.guesses:
+        yield "The concurrent writes above are to values that the application reads elsewhere."
+
+
+def _omissions(history: History, shown: Selection, fault_count: int) -> Iterator[str]:
     writes = history.writes
-    marked = [write for write in writes if write.is_marked]
-    marked.sort(key=lambda write: -_relevance(write.place, mentioned))
-    relevant = [write for write in writes if _relevance(write.place, mentioned)]
-    # Many applications also have harmless conflicts, as on a timestamp that every node updates.
-    is_explained = bool(marked) and (not relevant or _relevance(marked[0].place, mentioned) > 0)
-    candidates = chain(
-        *(_conflict(write, writes) for write in marked[: MAX_MARKED_WRITES if is_explained else 1]),
-        # A mistake that loses no write, such as an oversold counter, shows in the latest writes.
-        () if is_explained and relevant else (relevant or writes)[-3:],
-        islice(_around(relevant or writes, faults), 4 if is_explained and relevant else None),
-    )
-    return [*islice(dict.fromkeys(candidates), MAX_WRITE_LINES)]
-
-
-def _conflict(write: AppWrite, writes: list[AppWrite]) -> list[AppWrite]:
-    """Return `write`, its winner, and the last write to their place that both had seen."""
-    if (winner := write.lost_to) is None:
-        return [write]
-    earlier = (w for w in writes if w.place == write.place and w is not write and w is not winner)
-    return [write, winner, *[w for w in earlier if write.has_seen(w) and winner.has_seen(w)][-1:]]
-
-
-def _around(writes: list[AppWrite], faults: list[int]) -> Iterator[AppWrite]:
-    """Yield each node's writes before and after each of `faults`, the nearest first."""
-    series: list[Iterable[AppWrite]] = []
-    for node in dict.fromkeys(write.node for write in writes):
-        own = [write for write in writes if write.node == node]
-        for position in reversed(faults):
-            index = bisect_left(own, position + 1, key=lambda write: write.position)
-            series += [reversed(own[max(0, index - 3) : index]), own[index : index + 3]]
-    by_distance = [filter(None, each) for each in zip_longest(*series)]
-    return chain.from_iterable(by_distance)
-
-
-def describe(write: AppWrite) -> str:
-    """Return what `write` did, and what became of it."""
-    winner = write.lost_to
-    text = _action(write, winner and winner.value)
-    text += f" (ttl {write.ttl:g} s)" if write.ttl else " (the name has expired)" * write.is_expiry
-    if winner is not None:
-        if winner.value is DELETED:
-            rival = "delete"
-        elif write.place.kind in ("set", "flag"):
-            rival = "add" if write.place.kind == "set" else "enable"
-        else:
-            rival = f"write of {_abbreviate(winner.value, write.value)}"
-        mark = "REPEATS" if write.value is winner.value is DELETED else "LOST to"
-        at = f"{winner.at / SECOND:.3f} s"
-        return f"{text}  <- {mark} the concurrent {rival} by {winner.node} at {at}"
-    if write.destroyed_by:
-        return f"{text}  <- DESTROYED by {write.destroyed_by}; no other copy survived"
-    return text
-
-
-def _action(write: AppWrite, rival: Any) -> str:
-    place, is_deleted = write.place, write.value is DELETED
-    if place.kind in COUNTERS:
-        amount, total = write.value
-        return f"{_label(place)} {'-' if amount < 0 else '+'}= {abs(amount)} (now reads {total})"
-    if place.kind == "set":
-        return f"{_name(place)}.{'remove' if is_deleted else 'add'}({_element(place)})"
-    if place.kind == "flag":
-        return f"{_label(place)} = {not is_deleted}"
-    if is_deleted:
-        return f"deletes {_label(place)}"
-    return f"{_label(place)} = {_abbreviate(write.value, rival)}"
-
-
-def _abbreviate(value: Any, other: Any) -> str:
-    """Return a short form of `value` that shows how it differs from `other`."""
-    if isinstance(value, dict) and isinstance(other, dict) and len(value) > _short.maxdict:
-        different = {k: v for k, v in value.items() if not values_equal(v, other.get(k, NO_KEY))}
-        if different:
-            return f"{{..., {_short.repr(different)[1:]}"
-    if isinstance(value, list) and len(value) > _short.maxlist:
-        # A list usually grows at its end.
-        return f"[..., {_short.repr(value[-3:])[1:]}"
-    return _short.repr(value)
-
-
-def _name(place: Place) -> str:
-    first, *nested = place.names
-    is_plain = isinstance(first, str) and first.isidentifier()
-    return f"{first if is_plain else _short.repr(first)!s}" + "".join(
-        f"[{_short.repr(name)}]" for name in nested
-    )
-
-
-def _element(place: Place) -> str:
-    text: str = place.key
-    return text if len(text) <= _short.maxstring else f"{text[: _short.maxstring]}..."
-
-
-def _label(place: Place) -> str:
-    if place.kind == "set":
-        return f"{_element(place)} in {_name(place)}"
-    return _name(place) + ("" if place.key is NO_KEY else f"[{_short.repr(place.key)}]")
-
-
-def _omissions(history: History, shown: list[AppWrite], fault_count: int) -> list[str]:
-    hidden = [write for write in history.writes if write not in shown]
     counts = {
         "earlier fault events": fault_count,
-        "earlier changes of leadership": max(0, len(history.notes) - MAX_NOTE_LINES),
-        "other writes": len(hidden),
-        "of them lost to a concurrent write": sum(write.lost_to is not None for write in hidden),
-        "of them destroyed": sum(bool(write.destroyed_by) for write in hidden),
+        "other writes": len(writes) - len(shown.writes),
+        "other events": len(list(history.notes)) + history.notes.discarded - len(shown.notes),
     }
-    parts = [f"{count} {subject}" for subject, count in counts.items() if count]
-    return [f"Not shown: {', '.join(parts)}."] if parts else []
+    parts = [f"{n} {subject[:-1] if n == 1 else subject}" for subject, n in counts.items() if n]
+    if parts:
+        yield f"Not shown: {', '.join(parts)}."
+    others = Counter(w.place.names[:1] for w in writes if w.is_marked and w not in shown.marked)
+    if others:
+        parts = [f"{count} in {label(Place('', name))}" for name, count in others.most_common()]
+        yield f"Conflicts and losses that are not marked: {_listing(parts)}."
+    if discarded := history.write_log.discarded:
+        yield f"{discarded} older writes were discarded. This explanation covers only the rest."
+
+
+def _listing(parts: list[str]) -> str:
+    return ", ".join(parts[:MAX_LISTED_NAMES]) + (", ..." if parts[MAX_LISTED_NAMES:] else "")
 
 
 # The result.
 
 
-def _final_values(history: History, shown: list[AppWrite], mentioned: set[str]) -> list[str]:
-    """Return the values on which the running nodes differ, or else the values that were shown."""
+def _final_values(history: History, shown: Selection) -> list[str]:
+    """Return the values that the failure concerns, or else those on which the nodes differ."""
     if not history.values:
         return ["No node was running at the end."]
     first, *others = history.values.values()
@@ -261,10 +155,13 @@ def _final_values(history: History, shown: list[AppWrite], mentioned: set[str]) 
     count, names = len(places), " ".join(history.values)
     heading = f"The running nodes differ on {count} value{'s' * (count > 1)}:"
     if not places:
-        heading = f"The running nodes ({names}) differ on no value."
-        important = [write for write in shown if write.is_marked] or shown
-        places = [*dict.fromkeys(write.place for write in important if write.place in first)]
-    places.sort(key=lambda place: -_relevance(place, mentioned))
+        subject = "value with a kept write" if history.write_log.discarded else "value"
+        heading = f"The running nodes ({names}) differ on no {subject}."
+    if shown.is_related or not places:
+        related = [write.place for write in shown.writes if write.place in first]
+        if places and not (related and set(places).issuperset(related)):
+            heading = f"{heading[:-1]}." + (" The failure concerns:" if related else "")
+        places = list(dict.fromkeys(related))
     lines = [heading]
     for place in places[:MAX_VALUE_LINES]:
         groups: dict[str, tuple[Any, list[str]]] = {}
@@ -275,7 +172,7 @@ def _final_values(history: History, shown: list[AppWrite], mentioned: set[str]) 
             f"{_value(place, value, distinct[index - 1][0])} on {' '.join(nodes)}"
             for index, (value, nodes) in enumerate(distinct)
         )
-        lines.append(f"  {_label(place)}: {'; '.join(readings)}")
+        lines.append(f"  {label(place)}: {'; '.join(readings)}")
         if place.kind in COUNTERS:
             lines += _remainders(history, place)[-2:]
     return lines
@@ -284,13 +181,19 @@ def _final_values(history: History, shown: list[AppWrite], mentioned: set[str]) 
 def _remainders(history: History, place: Place) -> list[str]:
     """Return what crashed processes have left in a counter that goes up and down."""
     writes = [w for w in history.writes if w.place == place and not w.destroyed_by]
+    is_complete = not history.write_log.discarded and not any(
+        (w.removed or w.is_expiry) and w.place.names in prefixes(place.names)
+        for w in history.writes
+    )
+    if not is_complete or all(write.amount > 0 for write in writes):
+        return []
     lines = []
-    for replica, (node, at) in history.crashes.items():
-        total = sum(write.value[0] for write in writes if write.dot[0] == replica)
-        if total > 0 and any(write.value[0] < 0 for write in writes):
+    for replica, ended in history.exits.items():
+        total = sum(write.amount for write in writes if write.dot[0] == replica)
+        if total > 0 and ended.how == "crash":
             lines.append(
-                f"    {node} had added {total} more than it had subtracted when it crashed"
-                f" at {at / SECOND:.3f} s"
+                f"    {ended.name} had added {total} more than it had subtracted when it crashed"
+                f" at {ended.at / SECOND:.3f} s"
             )
     return lines
 
@@ -298,4 +201,4 @@ def _remainders(history: History, place: Place) -> list[str]:
 def _value(place: Place, value: Any, other: Any) -> str:
     if place.kind in ("set", "flag"):
         return str(value is not DELETED)
-    return "missing" if value is DELETED else _abbreviate(value, other)
+    return "missing" if value is DELETED else abbreviate(value, other)

@@ -2,15 +2,28 @@
 
 from __future__ import annotations
 
+from math import inf
+from typing import NamedTuple
+
 from coterie.node.errors import leaf_exceptions
 from coterie.sim.analysis.report import MICROSECOND, diagram_data, render_page
-from coterie.sim.app.explanation import describe
-from coterie.sim.app.history import Note
+from coterie.sim.app.explanation import select
 from coterie.sim.app.runner import Run
-from coterie.sim.app.writes import AppWrite
+from coterie.sim.app.wording import describe
+from coterie.sim.app.writes import AppWrite, Note
 from coterie.sim.environment.trace import NO_INDEX, Kind, Record
 
 MAX_MESSAGE_CHARS = 600
+
+
+class Row(NamedTuple):
+    """An event of the report. Rows sort by their position in the trace."""
+
+    position: int
+    order: float
+    record: Record
+    name: str | None = None
+    """The name of the value or topic, if the event belongs to the application."""
 
 
 def render_failure(run: Run, error: BaseException, explanation: str, command: str) -> str:
@@ -18,24 +31,29 @@ def render_failure(run: Run, error: BaseException, explanation: str, command: st
     history, indexes = run.history, {name: index for index, name in enumerate(run.hosts)}
     assert history.log is not None
     assert run.wiretap is not None
+    shown = select(history, len(indexes), run.link_faults, error)
     # The application's events are not in the trace. Each precedes the event at its position.
-    added: list[tuple[AppWrite | Note, str, str]] = [
-        *((w, "LOST_WRITES" if w.is_marked else "WRITES", describe(w)) for w in history.writes),
-        *((note, "LEADERS", note.text) for note in history.notes),
-    ]
+    added: list[AppWrite | Note] = [*history.writes, *history.notes]
     rows = []
-    for event, category, text in added:
-        node, payload = indexes[event.node], f"{category} {text}".encode(errors="replace")
-        rows.append(
-            (event.position, 0, Record(event.at, Kind.WRITE, node, NO_INDEX, payload, NO_INDEX))
-        )
+    for event in added:
+        if isinstance(event, Note):
+            text = f"{'LEADERS' if event.place.kind == 'leader' else 'APPLICATION'} {event.text}"
+        else:
+            text = f"{'LOST_WRITES' if event in shown.marked else 'WRITES'} {describe(event)}"
+        payload = text.encode(errors="replace")
+        record = Record(event.at, Kind.WRITE, indexes[event.node], NO_INDEX, payload, NO_INDEX)
+        rows.append(Row(event.position, event.order, record, str(event.place.names[0])))
     ended_at = history.ended_at or 0
-    rows += [(index, 1, each) for index, each in enumerate(history.log) if each.at <= ended_at]
-    log = [record for *_, record in sorted(rows, key=lambda row: row[:2])]
+    rows += [Row(index, inf, each) for index, each in enumerate(history.log) if each.at <= ended_at]
+    rows.sort()
+    log = [row.record for row in rows]
     end, leaf = ended_at // MICROSECOND, next(leaf_exceptions(error))
     data = diagram_data(log, run.wiretap, len(indexes), run.link_faults, end)
     for category in data["categories"]:
         category["is_hidden"] |= category["symbol"] == "arrow" or category["id"] == "ICMP"
+    rows = rows[data["events"]["omitted"] :]
+    focus = (n for n, row in enumerate(rows) if shown.focus and row.order == shown.focus.order)
+    names = {n: row.name for n, row in enumerate(rows) if row.name is not None}
     message = f"{type(leaf).__name__}: {leaf}"[:MAX_MESSAGE_CHARS]
     return render_page(
         data
@@ -47,6 +65,11 @@ def render_failure(run: Run, error: BaseException, explanation: str, command: st
             "end": end,
             "sent": sum(record.kind in (Kind.DELIVER, Kind.LOSE, Kind.REFUSE) for record in log),
             "violations": [],
-            "failure": {"message": message, "explanation": explanation},
+            "failure": {
+                "message": message,
+                "explanation": explanation,
+                "focus": next(focus, -1),
+                "names": names,
+            },
         }
     )

@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from operator import attrgetter
+from typing import Any, NamedTuple, TypeVar
 
 from coterie.crdt import CausalContext
 from coterie.crdt.core.context import Dot
+from coterie.crdt.core.keys import decode_key
+from coterie.crdt.core.paths import walk
+from coterie.crdt.core.schema import TYPES
 from coterie.crdt.core.values import DELETED
+from coterie.sim.environment.event_queue import SECOND
+
+T = TypeVar("T")
+
+Path = tuple[str | bytes, ...]
+"""A name, followed by the keys that lead to a part of its value."""
 
 COUNTERS = ("counter", "gcounter", "bounded")
 LAST_WRITER_WINS = ("map", "register", "sharded map")
@@ -24,9 +35,26 @@ class Place(NamedTuple):
     """What a write changes: a map entry, a set element, or a whole value of another type."""
 
     kind: str
-    names: tuple[str | bytes, ...]
+    """The type of the value. A delete of everything under `names` has the kind "ormap"."""
+    names: Path
     """The name of the value, after the names of the maps in which it is nested."""
     key: Any = NO_KEY
+
+    @property
+    def path(self) -> Path:
+        """The names, followed by the key."""
+        return self.names if self.key is NO_KEY else (*self.names, self.key)
+
+
+class Note(NamedTuple):
+    """A broadcast, an unfinished call, or a change of leadership or presence."""
+
+    at: int
+    position: int
+    order: int
+    node: str
+    place: Place
+    text: str
 
 
 @dataclass(eq=False, slots=True)
@@ -36,14 +64,26 @@ class AppWrite:
     at: int
     position: int
     """The number of trace events before the write."""
+    order: int
+    """Increases with each write and note of the run."""
     node: str
     place: Place
     value: Any
-    """The written value or `DELETED`. For a counter, the amount and the node's new total."""
+    """The written value or `DELETED`. For an increment or decrement, the node's new total."""
     stamp: int
     dot: Dot
     seen: CausalContext
     """The writes of other processes that the writer had received."""
+    key: bytes
+    """The key in the store or the shard. For a counter, the common prefix of its parts."""
+    amount: int = 0
+    """By how much a counter has changed."""
+    removed: tuple[bytes, ...] = ()
+    """For a reset or a nested delete, the first of the keys that it has removed."""
+    batch: Dot | None = None
+    """Identifies the write's batch."""
+    is_unconfirmed: bool = False
+    """Whether this sharded write was executed, although its call did not succeed."""
     ttl: float = 0
     read_stamp: int | None = None
     """For a sharded write that followed a read of its key, the timestamp that was read."""
@@ -61,6 +101,10 @@ class AppWrite:
         """Whether the write was lost or destroyed."""
         return bool(self.lost_to or self.destroyed_by)
 
+    def has_expired(self, at: int) -> bool:
+        """Return whether the write's TTL has passed at the time `at`."""
+        return bool(self.ttl) and self.at + self.ttl * SECOND <= at
+
     def has_seen(self, other: AppWrite) -> bool:
         """Return whether the writer had `other` when it made this write."""
         if self.read_stamp is not None:
@@ -70,20 +114,44 @@ class AppWrite:
         return is_own or other.dot in self.seen
 
 
+def names_of(key: bytes) -> Path:
+    """Return the names in a key of the store."""
+    return tuple(decode_key(step.name) for step in walk(key, TYPES))
+
+
+def prefixes(path: Path) -> list[Path]:
+    """Return the paths that contain `path`, including itself."""
+    return [path[:length] for length in range(1, len(path) + 1)]
+
+
+def group_by(items: Iterable[T], key: Callable[[T], Any]) -> dict[Any, list[T]]:
+    """Return `items` by their `key`, in their original order."""
+    groups: dict[Any, list[T]] = {}
+    for item in items:
+        groups.setdefault(key(item), []).append(item)
+    return groups
+
+
 def mark_lost_writes(all_writes: list[AppWrite], survivors: set[Dot]) -> None:
     """Set `lost_to` for each write over which a concurrent write has prevailed.
 
     Suppose that A writes 1 and then 2 during a partition, and that B later writes 3. Only the 2
     has lost, because A itself replaced the 1. `survivors` has the writes that all nodes show.
     """
-    by_place: dict[Place, list[AppWrite]] = {}
-    for write in all_writes:
-        if write.place.kind not in COUNTERS and not write.destroyed_by:
-            by_place.setdefault(write.place, []).append(write)
+    kept = [write for write in all_writes if not write.destroyed_by]
+    by_place = group_by(kept, attrgetter("place"))
+    below: dict[Path, list[AppWrite]] = {}
+    for write in kept:
+        for path in prefixes(write.place.names) if write.place.kind != "sharded map" else ():
+            below.setdefault(path, []).append(write)
     for place, writes in by_place.items():
-        for index, write in enumerate(writes):
-            if write.is_removal and not write.is_expiry:
-                write.lost_to = _rival_of_removal(writes, index)
+        deletes = [by_place.get(Place("ormap", path), []) for path in prefixes(place.names)]
+        removals = [write for write in writes if write.is_removal]
+        # An increment that survives a reset is no conflict: the next reset will count it.
+        rivals = {"ormap": below.get(place.names, []), "counter": removals}.get(place.kind, writes)
+        for write in removals:
+            if not write.is_expiry:
+                write.lost_to = _rival_of_removal(write, _nearby(write, rivals, *deletes))
         if place.kind in LAST_WRITER_WINS:
             ranked = [write for write in writes if not write.is_removal]
             ranked.sort(key=lambda write: (write.stamp, write.dot))
@@ -91,7 +159,18 @@ def mark_lost_writes(all_writes: list[AppWrite], survivors: set[Dot]) -> None:
             for index, write in enumerate(ranked[:-1]):
                 # A write reappears if its winner expires.
                 if id(write) not in replaced and write.dot not in survivors:
-                    write.lost_to = _winner(write, ranked, index)
+                    winner = _winner(write, ranked, index)
+                    is_deleted = winner is not None and any(
+                        delete.has_seen(write) and not delete.has_seen(winner)
+                        for delete in _nearby(write, *deletes)
+                    )
+                    write.lost_to = None if is_deleted else winner
+            for write in ranked:
+                rival = write.lost_to
+                if rival and write.value is rival.value is DELETED and write.order < rival.order:
+                    # The later delete repeats the earlier delete.
+                    write.lost_to = None
+                    rival.lost_to = rival.lost_to or write
 
 
 def _replaced_knowingly(ranked: list[AppWrite], writes: list[AppWrite]) -> Iterator[AppWrite]:
@@ -103,13 +182,27 @@ def _replaced_knowingly(ranked: list[AppWrite], writes: list[AppWrite]) -> Itera
             yield current
 
 
-def _rival_of_removal(writes: list[AppWrite], index: int) -> AppWrite | None:
-    """Return a concurrent write that survived `writes[index]`, or else an earlier duplicate."""
-    removal, nearby = writes[index], writes[max(0, index - NEARBY_WRITES) : index + NEARBY_WRITES]
-    rivals = [w for w in nearby if not (w is removal or w.has_seen(removal) or removal.has_seen(w))]
-    if survivors := [write for write in rivals if write.value is not DELETED]:
-        return survivors[-1]
-    return next((w for w in rivals if not w.is_expiry and w.position < removal.position), None)
+def _nearby(write: AppWrite, *series: list[AppWrite]) -> list[AppWrite]:
+    """Return the other writes of each of `series` that are close to `write`."""
+    nearby = []
+    for writes in series:
+        index = bisect_left(writes, write.order, key=attrgetter("order"))
+        nearby += writes[max(0, index - NEARBY_WRITES) : index + NEARBY_WRITES]
+    return [other for other in nearby if other is not write]
+
+
+def _rival_of_removal(removal: AppWrite, nearby: list[AppWrite]) -> AppWrite | None:
+    """Return a concurrent write that survived `removal`, or else an earlier duplicate."""
+    rivals = [w for w in nearby if not (w.has_seen(removal) or removal.has_seen(w))]
+    removals = [write for write in rivals if write.value is DELETED]
+    for write in reversed(rivals):
+        if write.value is not DELETED and not write.has_expired(removal.at):
+            paths = prefixes(write.place.path)
+            if not any(other.place.path in paths and other.has_seen(write) for other in removals):
+                return write
+    keys = set(removal.removed or [removal.key])
+    earlier = (w for w in removals if not w.is_expiry and w.order < removal.order)
+    return next((w for w in earlier if keys.intersection(w.removed or [w.key])), None)
 
 
 def _winner(loser: AppWrite, writes: list[AppWrite], index: int) -> AppWrite | None:
@@ -118,5 +211,6 @@ def _winner(loser: AppWrite, writes: list[AppWrite], index: int) -> AppWrite | N
     for other in range(index + 1, len(writes)):
         if writes[other].has_seen(loser):
             break
-        winner = writes[other]
+        if not (loser.has_expired(writes[other].at) or writes[other].has_expired(loser.at)):
+            winner = writes[other]
     return winner

@@ -1,10 +1,15 @@
 """Tests for the explanation that a failed run attaches to its exception."""
 
+import asyncio
+import gc
 import re
+import weakref
+from contextlib import suppress
 
 import pytest
 import trio
 
+from coterie.crdt import LWWMap
 from coterie.sim.app import SimulatedCluster, history, run
 from coterie.sim.app.runner import current_run
 
@@ -73,7 +78,9 @@ def test_only_last_writer_wins_types_lose_writes():
         await heal(cluster)
 
     lost = [
-        line.split(" s ")[1].split(" at ")[0] for line in explanation(scenario) if "LOST" in line
+        line.split(" s ")[1].split(" at ")[0]
+        for line in explanation(scenario, "carts big m")
+        if "LOST" in line
     ]
     assert lost == [
         "n0 carts['ann'] = 0 <- LOST to the concurrent write of 1 by n1",
@@ -105,7 +112,7 @@ def test_removal_is_marked_only_if_a_concurrent_write_survives_or_repeats_it():
         first.set("admins").remove("eve")
         await heal(cluster)
 
-    assert marks(explanation(scenario)) == [
+    assert marks(explanation(scenario, "jobs admins cart")) == [
         "n1 deletes jobs['twice'] <- REPEATS the concurrent delete by n0",
         "n0 admins.remove('eve') <- LOST to the concurrent add by n1",
     ]
@@ -122,7 +129,7 @@ def test_expiry_is_shown_and_a_write_that_outlives_its_winner_is_not_lost():
         await heal(cluster)
         await trio.sleep(30)
 
-    text = "\n".join(explanation(scenario))
+    text = "\n".join(explanation(scenario, "hits lock"))
     assert "lock['k'] = 'short' (ttl 5 s)" in text
     assert "hits -= 3 (now reads 0) (the name has expired)" in text
     assert "LOST" not in text
@@ -141,7 +148,7 @@ def test_simultaneous_updates_of_a_sharded_entry_lose_to_each_other():
             for name in cluster.names:
                 nursery.start_soon(increment, cluster[name].sharded("s"))
 
-    lines = explanation(scenario)
+    lines = explanation(scenario, "s")
     assert sum("s['k'] = 1 <- LOST" in line for line in lines) == 2
     assert lines[-1] == "s['k']: 1 on n0 n1 n2"
 
@@ -154,7 +161,7 @@ def test_sharded_entry_is_destroyed_with_its_only_replica():
         cluster.crash(name := getattr(holder, "name", holder))
         await cluster.restart(name, lose_disk=True)
 
-    lines = explanation(scenario, copies=1)
+    lines = explanation(scenario, "s", copies=1)
     assert "DESTROYED by the loss of its replicas" in marks(lines)[0]
 
 
@@ -184,7 +191,7 @@ def test_only_a_write_that_reached_no_disk_and_no_member_is_destroyed(restarts):
         if restarts:
             await cluster.restart("n0")
 
-    lines = explanation(scenario)
+    lines = explanation(scenario, "orders")
     assert "10.000 s n0 orders.add('saved')" in lines
     assert [line for line in lines if "DESTROYED" in line] == [
         "11.000 s n0 orders.add('unsaved') <- DESTROYED by the crash of n0; no other copy survived"
@@ -199,7 +206,9 @@ def test_write_on_a_lost_disk_is_destroyed():
         cluster.crash("n0")
         await cluster.restart("n0", lose_disk=True)
 
-    assert "open = True <- DESTROYED by the loss of n0's disk" in "\n".join(explanation(scenario))
+    assert "open = True <- DESTROYED by the loss of n0's disk" in "\n".join(
+        explanation(scenario, "open")
+    )
 
 
 def test_explanation_ends_with_the_values_that_differ():
@@ -284,5 +293,155 @@ def test_history_keeps_only_the_ends_of_large_values():
             recorded = current_run().history
             assert ["x>" in repr(write.value) for write in recorded.writes] == [True, True]
             assert "x" * 1000 not in repr((recorded.writes, recorded._shard_callers))
+
+    run(main)
+
+
+async def conflict(cluster, *places):
+    """Write to each (name, key) of `places` on both sides of a partition."""
+    cluster.partition({"n0"})
+    for node in "n0", "n1":
+        await trio.sleep(1)
+        for name, key in places:
+            cluster[node].map(name)[key] = node
+
+
+def test_unrelated_conflict_is_counted_but_not_marked():
+    lines = explanation(lambda cluster: conflict(cluster, ("seen", "n0")), "n0 is wrong")
+    assert not marks(lines)
+    assert "Conflicts and losses that are not marked: 1 in seen." in lines
+    assert any(line.startswith("No write points to a cause") for line in lines)
+
+
+def test_named_key_selects_among_the_values_that_were_read():
+    async def scenario(cluster):
+        await conflict(cluster, ("plans", "ann"), ("plans", "flo"), ("seen", "ann"))
+        dict(cluster["n0"].map("plans"))
+
+    assert marks(explanation(scenario, "ann was downgraded")) == [
+        "n0 plans['ann'] = 'n0' <- LOST to the concurrent write of 'n1' by n1"
+    ]
+
+
+@pytest.mark.parametrize("library", [trio, asyncio])
+def test_only_the_reads_of_the_failing_task_count(library):
+    async def program(node):
+        await library.sleep(1)
+        node.map(f"of_{node.name}").get("key")
+        await node.sharded(f"big_{node.name}").get("key")
+        await library.sleep(1)
+        assert node.name == "n0"
+
+    async def main():
+        async with SimulatedCluster(2, program=program) as cluster:
+            cluster["n0"].map("other").get("key")
+            await library.sleep(60)
+
+    original = LWWMap.__getitem__
+    with pytest.raises((AssertionError, ExceptionGroup)) as caught:
+        run(main, backend=library.__name__)
+    assert "The failing code last read: big_n1, of_n1." in caught.value.__notes__[-1]
+    assert LWWMap.__getitem__ is original
+
+
+def test_reset_and_nested_delete_are_single_operations_with_conflicts():
+    async def scenario(cluster):
+        first, second = cluster["n0"], cluster["n1"]
+        for node in first, second:
+            node.counter("usage").increment(5)
+            node.ormap("accounts").map("ann").counter("logins").increment()
+        await trio.sleep(1)
+        cluster.partition({"n0"})
+        del first.ormap("accounts")["ann"]
+        second.ormap("accounts").map("ann").set("a").add("phone")
+        first.counter("usage").reset()
+        with second.batch():
+            second.counter("usage").reset()
+        # This reset removes nothing that the other side has removed too.
+        second.counter("usage").increment()
+        second.counter("usage").reset()
+        await heal(cluster)
+
+    lines = explanation(scenario, "usage accounts")
+    assert marks(lines) == [
+        "n0 deletes accounts['ann'] <- LOST to the concurrent update of accounts['ann']['a'] by n1",
+        "n1 usage.reset() (removes 10) (in a batch) <- REPEATS the concurrent reset by n0",
+    ]
+    assert not any("-=" in line for line in lines)
+
+
+def test_write_that_has_expired_or_was_removed_is_in_no_conflict():
+    async def scenario(cluster):
+        first, second = cluster["n0"], cluster["n1"]
+        first.set("tokens").add("t", ttl=600)
+        await trio.sleep(1)
+        cluster.partition({"n0"})
+        first.map("leases").put("job", "n0", ttl=2)
+        first.set("tokens").add("t", ttl=2)
+        first.ormap("jobs").register("j").set(1)
+        first.drop("jobs")
+        await trio.sleep(4)
+        second.map("leases").put("job", "n1", ttl=2)
+        second.set("tokens").remove("t")
+        second.ormap("jobs").register("j").set(2)
+
+    lines = explanation(scenario, "leases tokens jobs")
+    assert marks(lines) == ["n0 deletes jobs <- LOST to the concurrent update of jobs['j'] by n1"]
+    assert "11.000 s n0 tokens.add('t') (ttl 2 s)" in lines
+
+
+def test_broadcasts_presence_and_timeouts_are_shown():
+    async def scenario(cluster):
+        node = cluster["n0"]
+        node.presence("uploads").add("film")
+        await node.sharded("s").put("k", 0)
+        await trio.sleep_until(15)
+        cluster.partition({"n0"})
+        await node.broadcast("prices", 7)
+        with suppress(TimeoutError):
+            await node.sharded("s").put("k", 1, timeout=2)
+        node.flag("f").enable()
+        with suppress(TimeoutError):
+            await node.sync(acks=3, timeout=1)
+        with trio.move_on_after(20):
+            await node.sync(acks=2, timeout=60)
+        await heal(cluster)
+        await trio.sleep(2)
+
+    text = "\n".join(explanation(scenario, "s"))
+    assert "15.000 s n0 broadcasts 7 on 'prices'" in text
+    assert "n1 receives 7 on 'prices' from n0, sent at 15.000 s" in text
+    assert "n1 considers n0 gone, and no longer sees its 'film' in the presence 'uploads'" in text
+    assert "n0 s['k'] = 1 (applied, although the call did not succeed)" in text
+    assert "n0 times out in the put of s['k'] = 1" in text
+    assert "n0 times out in sync(acks=3, timeout=1)" in text
+    assert "n0 cancels sync(acks=2, timeout=60)" in text
+
+
+def test_full_history_keeps_the_latest_writes_of_each_name(monkeypatch):
+    async def scenario(cluster):
+        await conflict(cluster, ("settings", "mode"))
+        for number in range(200):
+            cluster["n0"].map("log")[str(number)] = list(range(500))
+        writes = current_run().history.writes
+        assert len(writes) == 50
+        assert len(repr(writes[-1].value)) < 200
+
+    monkeypatch.setattr(history, "MAX_WRITES", 50)
+    lines = explanation(scenario, "settings")
+    assert len(marks(lines)) == 1
+    assert any(line.startswith("152 older writes were discarded") for line in lines)
+
+
+def test_history_keeps_no_store_of_a_stopped_node():
+    async def main():
+        async with SimulatedCluster(2) as cluster:
+            cluster["n1"].counter("c").increment()
+            await cluster["n1"].sharded("s").put("k", cluster["n1"].counter("c").value)
+            store = weakref.ref(cluster["n1"].counter("c")._kernel)
+            cluster.crash("n1")
+            await cluster.restart("n1")
+            gc.collect()
+            assert store() is None
 
     run(main)

@@ -227,6 +227,10 @@ EVIDENCE = {
     "invoices": r"\* n\d (is )?paused[\s\S]*becomes the leader of 'billing'",
     "connections": r"had added \d+ more than it had subtracted when it crashed",
     "usernames": r"users\['\w+'\] = 'n\d' +<- LOST to the concurrent write",
+    "usage": r"usage.reset\(\) \(removes \d+\) +<- REPEATS the concurrent reset",
+    "accounts": r"deletes accounts\['\w+'\] +<- LOST to the concurrent update",
+    "lease": r"lease = \{.*<- LOST to the concurrent write",
+    "mails": r"deletes outbox\['\w+'\] +<- REPEATS the concurrent delete",
 }
 
 
@@ -246,6 +250,7 @@ def test_default_faults_find_and_explain_a_mistake(tmp_path, name):
     output = run_suite(tmp_path, MISTAKES + CPU_TIME_BUDGET, *options)
     assert re.search(r"shrunk from \d+ faults to [0-3]\b", output), output
     assert re.search(EVIDENCE[name], output), output
+    assert not re.search(r"(last_seen|requests).*<- ", output), output
 
 
 @pytest.mark.long

@@ -1,0 +1,194 @@
+"""Records an application's reads, removals, broadcasts and timeouts in the history of a run.
+
+Values have slots, and applications may check their exact types, so a single value cannot be given
+a wrapper. The methods of the classes are therefore replaced, but only until the run ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial, wraps
+from inspect import iscoroutinefunction
+from typing import Any
+
+import trio
+
+from coterie import crdt, gossip
+from coterie.crdt.core.schema import TYPES
+from coterie.crdt.core.values import DELETED
+from coterie.crdt.store.guarded import _locked_subclass
+from coterie.node import Node
+from coterie.node.coordination.leadership import Candidate
+from coterie.node.coordination.presence import Presence
+from coterie.node.coordination.sharded import ShardedMap, ShardedValues
+from coterie.node.messaging import Messaging
+from coterie.sim.app.history import History
+from coterie.sim.app.retention import remember
+from coterie.sim.app.wording import abbreviate, label
+from coterie.sim.app.writes import Place, names_of
+
+Method = Callable[..., Any]
+
+READS: dict[type, str] = {
+    crdt.LWWMap: "__iter__ __len__ range walk prefix oldest",
+    crdt.ORMap: "__iter__ __len__ value",
+    crdt.ORSet: "__iter__ __len__ walk pop",
+    crdt.BoundedCounter: "value rights",
+    crdt.PNCounter: "value",
+    crdt.GCounter: "value",
+    crdt.EWFlag: "value",
+    crdt.LWWRegister: "value",
+    crdt.MVRegister: "value",
+    Presence: "__iter__ __len__ by_member watch",
+    ShardedValues: "_load_all",
+}
+"""The methods through which all reads of a whole value pass."""
+
+KEY_READS: dict[type, str] = {
+    crdt.LWWMap: "__getitem__ __contains__ pop setdefault ends_at",
+    crdt.ORMap: "__getitem__ __contains__",
+    crdt.ORSet: "__contains__",
+    Presence: "__contains__ data",
+    ShardedMap: "_get_local",
+    ShardedValues: "_load",
+    Node: "leader broadcasts ttl watch",
+}
+"""The methods that read the key, element or name in their first argument."""
+
+WAITS: dict[type, str] = {
+    Node: "sync wait_ready erase backup",
+    ShardedMap: "_write fetch read_page",
+    Candidate: "elected",
+}
+
+
+@contextmanager
+def recording_calls(history: History) -> Iterator[None]:
+    """Record the calls to the nodes of `history` during the block."""
+    for kind in TYPES.values():
+        # A real node's subclasses are cached, and must not capture the wrappers.
+        _locked_subclass(kind)
+    observers: list[tuple[dict[type, str], Method]] = [
+        (READS, partial(_on_read, 0)),
+        (KEY_READS, partial(_on_read, 1)),
+        (WAITS, _on_wait),
+        ({crdt.PNCounter: "reset", crdt.ORMap: "delete"}, _on_removal),
+        ({Messaging: "on_effect"}, partial(_on_message, {})),
+    ]
+    with ExitStack() as restore:
+        for table, observer in observers:
+            for owner, names in table.items():
+                for name in names.split():
+                    original = vars(owner)[name]
+                    restore.callback(setattr, owner, name, original)
+                    setattr(owner, name, _wrap(original, partial(observer, history)))
+        yield
+
+
+def _wrap(method: Any, observer: Method) -> Any:
+    if isinstance(method, property):
+        return property(_wrap(method.fget, observer))
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        __tracebackhide__ = True
+        return observer(method, *args, **kwargs)
+
+    async def wait(*args: Any, **kwargs: Any) -> Any:
+        __tracebackhide__ = True
+        return await observer(method, *args, **kwargs)
+
+    return wraps(method)(wait if iscoroutinefunction(method) else call)
+
+
+def _on_read(
+    key_count: int, history: History, read: Method, value: Any, /, *args: Any, **kwargs: Any
+) -> Any:
+    __tracebackhide__ = True
+    path = (*args, *kwargs.values())[:key_count]
+    if isinstance(value, crdt.ORSet | Presence):
+        path = tuple(map(repr, path))
+    if isinstance(value, Presence):
+        path = (value.topic, *path)
+    elif isinstance(value, ShardedValues):
+        path = (value.name, *path)
+    elif not isinstance(value, Node):
+        # The values that the node opens for itself have no lock.
+        is_public = value._lock is not None and history.process_of(value._kernel)
+        path = names_of(value._prefix) + path if is_public else ()
+    if path and all(isinstance(part, str | bytes) for part in path):
+        history.on_read(path)
+    return read(value, *args, **kwargs)
+
+
+def _on_removal(history: History, remove: Method, value: Any, /, *args: Any, **kwargs: Any) -> Any:
+    __tracebackhide__ = True
+    if (process := history.process_of(value._kernel)) is None:
+        return remove(value, *args, **kwargs)
+    with process.removing(Place(value.NAME, (*names_of(value._prefix), *args, *kwargs.values()))):
+        return remove(value, *args, **kwargs)
+
+
+async def _on_wait(history: History, wait: Method, owner: Any, /, *args: Any, **kwargs: Any) -> Any:
+    __tracebackhide__ = True
+    try:
+        return await wait(owner, *args, **kwargs)
+    except (TimeoutError, trio.Cancelled) as error:
+        peer = (owner._runtime() if isinstance(owner, ShardedMap) else owner._runtime).peer
+        process = None if peer is None else history.process_of(peer.store)
+        if process is not None:
+            place, call = _describe_call(owner, wait.__name__, args, kwargs)
+            if isinstance(error, TimeoutError):
+                history.add_note(process, place, f"times out in {call}")
+            else:
+                # This is how the application's own timeout ends a call.
+                history.add_note(process, place._replace(kind="cancel"), f"cancels {call}")
+        raise
+
+
+def _describe_call(
+    owner: Any, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[Place, str]:
+    if isinstance(owner, Candidate):
+        election = owner._candidacy.name
+        return Place("call", (election,)), f"its wait for the leadership {election!r}"
+    if isinstance(owner, Node):
+        options = ", ".join(f"{key}={abbreviate(value)}" for key, value in kwargs.items())
+        return Place("call", (name,)), f"{name}({options})"
+    place = Place("call", (owner.name,))
+    if name != "_write":
+        return place, f"a read of {label(place)}"
+    key, value, *_ = args
+    place = place._replace(key=key)
+    if value is DELETED:
+        return place, f"the delete of {label(place)}"
+    return place, f"the put of {label(place)} = {abbreviate(value)}"
+
+
+def _on_message(
+    sent_at: dict[object, float],
+    history: History,
+    deliver: Method,
+    messaging: Messaging,
+    event: object,
+    peer: gossip.Peer,
+) -> None:
+    deliver(messaging, event, peer)
+    if (process := history.process_of(peer.store)) is None:
+        return
+    if isinstance(event, gossip.UserEvent):
+        identity = event.origin, event.boot, event.sequence
+        subject = f"{abbreviate(event.payload)} on {abbreviate(event.topic)}"
+        text = f"receives {subject} from {event.origin}"
+        if event.origin == peer.name:
+            remember(sent_at, identity, trio.current_time())
+            text = f"broadcasts {subject}"
+        elif identity in sent_at:
+            text += f", sent at {sent_at[identity]:.3f} s"
+        history.add_note(process, Place("broadcast", (event.topic,)), text)
+    elif isinstance(event, gossip.UserEventsLost):
+        text = f"has missed up to {event.missed} broadcasts from {event.origin}"
+        history.add_note(process, Place("gap", ("",)), text)
+    elif isinstance(event, gossip.QueryDone) and event.silent:
+        text = f"ends a query without a response from {' '.join(event.silent)}"
+        history.add_note(process, Place("call", ("query",)), text)

@@ -1,0 +1,57 @@
+"""Remembers what each task has read last, and finds the reads of a task that has failed.
+
+A task is identified by its outermost frame of application code. Under every backend, this frame is
+also in the traceback of an exception that ends the task.
+"""
+
+from __future__ import annotations
+
+import sys
+from traceback import walk_stack, walk_tb
+from types import CodeType
+
+from coterie.node.errors import leaf_exceptions
+from coterie.sim.app.retention import remember
+from coterie.sim.app.writes import Path
+
+MAX_TASKS = 100
+MAX_READS_PER_TASK = 200
+
+SCHEDULERS = ("trio._core._run", "asyncio.events")
+LIBRARIES = ("coterie", "trio", "asyncio", "greenback", "outcome", "contextlib", "collections")
+
+
+class Reads:
+    """The latest reads of one run."""
+
+    def __init__(self) -> None:
+        self.names: dict[object, None] = {}
+        """The names that any task has read."""
+        self._by_task: dict[tuple[int, CodeType], dict[Path, int]] = {}
+        """The time of each read. Keeping the frame itself would keep its node alive."""
+
+    def add(self, path: Path, at: int) -> None:
+        """Record that the calling task reads `path`."""
+        task = None
+        for frame, _ in walk_stack(sys._getframe(1)):
+            module = frame.f_globals.get("__name__", "")
+            if module in SCHEDULERS:
+                break
+            if frame.f_code.co_name == "__repr__":
+                # pytest prints the whole map after an assertion about one key has failed.
+                return
+            if module.partition(".")[0] not in LIBRARIES:
+                task = id(frame), frame.f_code
+        if task is not None:
+            reads = self._by_task.get(task, {})
+            remember(reads, path, at, MAX_READS_PER_TASK)
+            remember(self._by_task, task, reads, MAX_TASKS)
+            remember(self.names, path[0], None)
+
+    def before(self, error: BaseException) -> dict[Path, int]:
+        """Return the paths that the tasks that raised `error` have read, with the latest last."""
+        reads: dict[Path, int] = {}
+        for leaf in leaf_exceptions(error):
+            for frame, _ in walk_tb(leaf.__traceback__):
+                reads |= self._by_task.get((id(frame), frame.f_code), {})
+        return reads

@@ -1,0 +1,217 @@
+"""Chooses the writes and notes that concern a failure.
+
+Choosing the lost writes would fail: a "last seen" map loses a write in every partition, and nobody
+minds. The choice therefore starts from what the failing code has read, and what its message names.
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice, zip_longest
+from operator import attrgetter, itemgetter
+from traceback import extract_tb
+from typing import NamedTuple
+
+from coterie.crdt.core.values import DELETED
+from coterie.node.errors import leaf_exceptions
+from coterie.sim.app.history import History
+from coterie.sim.app.retention import E
+from coterie.sim.app.writes import AppWrite, Note, Place, group_by, prefixes
+from coterie.sim.environment.event_queue import SECOND
+
+MAX_WRITE_LINES = 16
+MAX_MARKED_WRITES = 3
+MAX_LISTED_PLACES = 4
+MAX_NOTES_PER_KIND = 8
+MAX_MESSAGE_CHARS = 4000
+
+RECENT_READ_NS = SECOND
+"""The reads this close to a task's last read count as parts of the check that has failed."""
+
+
+class Rank(NamedTuple):
+    """How closely a place is related to the failure. Higher ranks are shown first."""
+
+    key_match: int
+    """2 if the message's first line names the key, 1 if another line does, and otherwise 0."""
+    is_named: bool
+    read_order: int
+    """The position among the failing code's recent reads, or 0."""
+
+
+class Selection:
+    """What the explanation and the report of a failure show."""
+
+    def __init__(self, history: History, error: BaseException, faults: list[int]) -> None:
+        """Choose from `history`. `faults` has the positions at which a fault began or ended."""
+        history.mark_lost_writes()
+        latest_first = history.writes[::-1]
+        self._faults = faults
+        self._headline, self._message, self._source = _texts(error)
+        reads = history.reads.before(error)
+        since = max(reads.values(), default=0) - RECENT_READ_NS
+        self.reads = [path for path, at in reads.items() if at >= since]
+        self._read_order = {path: order for order, path in enumerate(self.reads, 1)}
+        self._read_names = history.reads.names
+        self._ranks = self._rank_related(dict.fromkeys(write.place for write in latest_first))
+        self.is_related = bool(self._ranks)
+        related = [write for write in latest_first if write.place in self._ranks]
+        related.sort(key=lambda write: self._ranks[write.place], reverse=True)
+        self.marked = self._conflicts(related)
+        """The lost or destroyed writes that are shown with their marks, the likeliest first."""
+        self.writes = self._choose_writes(related, self.marked)
+        self.focus = next(iter(self.writes), None)
+        """The write on which the report opens."""
+
+        self.guesses: list[AppWrite] = []
+        """Conflicts in values that other code has read, if the failing code has read none."""
+        if not self.marked and not (reads and related):
+            read = [write for write in latest_first if write.place.names[0] in self._read_names]
+            self.guesses = _removals_first([write for write in read if write.lost_to])[:2]
+            self.writes += self._choose_writes(read, self.guesses)[: 4 if related else None]
+        for paths in list(group_by(reversed(reads), itemgetter(0)).values())[:MAX_LISTED_PLACES]:
+            self.writes += islice(
+                (w for w in latest_first if paths[0] in prefixes(w.place.path)), 1
+            )
+
+        # The failure itself cancels the calls of all other tasks.
+        notes = [n for n in history.notes if (n.place.kind, n.at) != ("cancel", history.ended_at)]
+        kinds = group_by(notes, attrgetter("place.kind")).values()
+        self.notes = [note for kind in kinds for note in self._choose_notes(kind)]
+        self.writes = list(dict.fromkeys(self.writes)) if self.writes or notes else latest_first[:3]
+
+    def _rank(self, place: Place) -> Rank:
+        name, *keys = place.path
+        # The message of nearly every failure has the name of a node.
+        keys = [key for key in keys if not re.fullmatch(r"'?n\d+'?", str(key))]
+        texts = self._headline, self._message
+        orders = [self._read_order.get(prefix, 0) for prefix in prefixes(place.path)]
+        if place.kind == "ormap":
+            orders += [n for path, n in self._read_order.items() if place.path in prefixes(path)]
+        return Rank(
+            sum(any(_words(key) in text for key in keys) for text in texts),
+            _words(name) in self._message or (any(orders) and _words(name) in self._source),
+            max(orders),
+        )
+
+    def _rank_related(self, places: Iterable[Place]) -> dict[Place, Rank]:
+        ranks = {place: self._rank(place) for place in places}
+        read = {path[0] for path in self.reads}
+        # A key alone is weak evidence, because the same user is also a key of "last seen".
+        by_key = [place for place, rank in ranks.items() if rank.key_match]
+        related = (
+            [p for p, r in ranks.items() if r.is_named or r.read_order]
+            + [place for place in by_key if place.names[0] in read]
+        ) or [place for place in by_key if place.names[0] in self._read_names]
+        if not related and not read:
+            related = [place for place in ranks if _words(place.names[0]) in self._source]
+        if not related and not self._read_names:
+            related = by_key
+        chosen = {}
+        for same_name in group_by(related, lambda place: place.names[0]).values():
+            best = max(ranks[place].key_match for place in same_name)
+            for place in same_name:
+                if ranks[place].key_match == best or len(place.path) == 1:
+                    chosen[place] = ranks[place]
+        return chosen
+
+    def _conflicts(self, related: list[AppWrite]) -> list[AppWrite]:
+        """Return the marked writes that match the message best, with a removal first."""
+        marked = [write for write in related if write.is_marked]
+        if not marked:
+            return []
+        first = marked[0].place
+        best = [write for write in marked if self._ranks[write.place][:2] == self._ranks[first][:2]]
+        if not self._ranks[first].is_named:
+            best = [write for write in best if write.place.names[0] == first.names[0]]
+        return _removals_first(best)[:MAX_MARKED_WRITES]
+
+    def _choose_writes(self, related: list[AppWrite], conflicts: list[AppWrite]) -> list[AppWrite]:
+        by_place = list(group_by(related, attrgetter("place")).values())
+        by_name = list(group_by(related, lambda write: write.place.names[0]).values())
+        unusual = [write for write in related if write.value is DELETED or write.is_unconfirmed]
+        candidates = chain(
+            conflicts,
+            [write.lost_to for write in conflicts if write.lost_to],
+            [] if conflicts else unusual[:2],
+            [each[0] for each in by_name[:MAX_LISTED_PLACES] + by_place[:MAX_LISTED_PLACES]],
+            [w for c in conflicts[:1] for w in related if c.batch and w.batch == c.batch][:3],
+            *(_common_predecessor(write, related) for write in conflicts),
+            unusual[:1],
+            # A mistake that loses no write, such as an oversold counter, shows in these writes.
+            related[:3],
+            islice(_around(related, self._faults), 4 if conflicts else 8),
+        )
+        return list(islice(dict.fromkeys(candidates), MAX_WRITE_LINES))
+
+    def _choose_notes(self, notes: list[Note]) -> list[Note]:
+        """Return those among `notes`, which are of one kind, that fit the failure best."""
+        focus = self.focus
+        keys = [_words(key) for write in self.writes[:2] for key in write.place.path[1:2]]
+
+        def rank(note: Note) -> tuple[bool, ...]:
+            quoted = [_words(text) for text in re.findall(r"'([^']+)'", note.text)]
+            terms = [term for term in quoted if term != _words(note.place.names[0])]
+            is_named = any(term in self._headline for term in terms)
+            return is_named, any(term in keys for term in terms), any(self._rank(note.place)[1:])
+
+        best, notes = max(group_by(notes, rank).items())
+        before = [note for note in notes if focus and note.order < focus.order]
+        before.sort(key=lambda note: focus is not None and note.node == focus.node)
+        by_node = group_by(reversed(notes), attrgetter("node")).values()
+        latest = _interleave(own[:2] for own in by_node)
+        after_fault = [note for note in notes if self._faults and note.position > self._faults[-1]]
+        candidates = chain(before[-2:], latest, after_fault[:2], reversed(notes))
+        is_background = self.marked and not any(best) and notes[0].place.kind != "leader"
+        return list(islice(dict.fromkeys(candidates), 2 if is_background else MAX_NOTES_PER_KIND))
+
+
+def _texts(error: BaseException) -> tuple[str, str, str]:
+    """Return the words of the first line of the message, of all lines, and of the failed code."""
+    messages = []
+    source = []
+    for leaf in leaf_exceptions(error):
+        message = " ".join(map(str, leaf.args))[:MAX_MESSAGE_CHARS]
+        # pytest adds the contents of a whole value, most of whose keys are unrelated.
+        messages.append(re.sub(r"\b(LWWMap|ORMap|ORSet)\(.*", "", message))
+        source += [frame.line or "" for frame in extract_tb(leaf.__traceback__)[-1:]]
+    headlines = [message.partition("\n")[0] for message in messages]
+    return _words(" ".join(headlines)), _words(" ".join(messages)), _words(" ".join(source))
+
+
+def _words(text: object) -> str:
+    """Return the words of `text` between spaces, in a form in which "Lease" matches "leases"."""
+    words = re.findall(r"\w+", str(text).lower()) or [repr(text)]
+    return f" {' '.join(word.removesuffix('s') if len(word) > 3 else word for word in words)} "
+
+
+def _removals_first(conflicts: list[AppWrite]) -> list[AppWrite]:
+    """Move one removal to the front, preferably a removal that a concurrent write has undone."""
+    removals = [write for write in conflicts if write.value is DELETED]
+    undone = [write for write in removals if write.lost_to and write.lost_to.value is not DELETED]
+    return list(dict.fromkeys((undone or removals)[:1] + conflicts))
+
+
+def _common_predecessor(write: AppWrite, writes: list[AppWrite]) -> list[AppWrite]:
+    """Return the first of `writes` that `write` and its winner had seen in their place."""
+    if (winner := write.lost_to) is None:
+        return []
+    earlier = (w for w in writes if w.place == winner.place and w is not write and w is not winner)
+    return [w for w in earlier if write.has_seen(w) and winner.has_seen(w)][:1]
+
+
+def _around(writes: list[AppWrite], faults: list[int]) -> Iterator[AppWrite]:
+    """Yield each node's writes before and after each of `faults`, the nearest first."""
+    series: list[Iterable[AppWrite]] = []
+    by_node = group_by(sorted(writes, key=attrgetter("order")), attrgetter("node"))
+    for position in reversed(faults):
+        for own in by_node.values():
+            index = bisect_left(own, position + 1, key=attrgetter("position"))
+            series += [reversed(own[max(0, index - 3) : index]), own[index : index + 3]]
+    return _interleave(series)
+
+
+def _interleave(series: Iterable[Iterable[E]]) -> Iterator[E]:
+    return filter(None, chain.from_iterable(zip_longest(*series)))
