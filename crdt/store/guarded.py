@@ -109,7 +109,7 @@ class Guarded:
 
     def _locked_view(self, value: T) -> T:
         """Return a thread-safe view of `value`, whose methods take the node's lock."""
-        view = _locked_subclass(type(value)).view_of(value._kernel, value._prefix, value._root)
+        view = locked_subclass(type(value)).view_of(value._kernel, value._prefix, value._root)
         view._guarded = self
         view._lock = self.lock
         self._view_count += 1
@@ -124,7 +124,7 @@ class Guarded:
 
 
 @lru_cache
-def _locked_subclass(kind: type[Replicated]) -> Any:
+def locked_subclass(kind: type[Replicated]) -> Any:
     """Generate a subclass of `kind` whose read methods take the node's lock."""
     methods: dict[str, Any] = {}
     for name in dir(kind):

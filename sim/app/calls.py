@@ -17,11 +17,12 @@ import trio
 from coterie import crdt, gossip
 from coterie.crdt.core.schema import TYPES
 from coterie.crdt.core.values import DELETED
-from coterie.crdt.store.guarded import _locked_subclass
+from coterie.crdt.store.guarded import locked_subclass
 from coterie.node import Node
 from coterie.node.coordination.leadership import Candidate
 from coterie.node.coordination.presence import Presence
 from coterie.node.coordination.sharded import ShardedMap, ShardedValues
+from coterie.node.internal_api import election_of, location_of, store_behind
 from coterie.node.messaging import Messaging
 from coterie.sim.app.history import History
 from coterie.sim.app.retention import remember
@@ -68,7 +69,7 @@ def recording_calls(history: History) -> Iterator[None]:
     """Record the calls to the nodes of `history` during the block."""
     for kind in TYPES.values():
         # A real node's subclasses are cached, and must not capture the wrappers.
-        _locked_subclass(kind)
+        locked_subclass(kind)
     observers: list[tuple[dict[type, str], Method]] = [
         (READS, partial(_on_read, 0)),
         (KEY_READS, partial(_on_read, 1)),
@@ -113,9 +114,8 @@ def _on_read(
     elif isinstance(value, ShardedValues):
         path = (value.name, *path)
     elif not isinstance(value, Node):
-        # The values that the node opens for itself have no lock.
-        is_public = value._lock is not None and history.process_of(value._kernel)
-        path = names_of(value._prefix) + path if is_public else ()
+        store, prefix = location_of(value)
+        path = names_of(prefix) + path if history.process_of(store) else ()
     if path and all(isinstance(part, str | bytes) for part in path):
         history.on_read(path)
     return read(value, *args, **kwargs)
@@ -123,9 +123,10 @@ def _on_read(
 
 def _on_removal(history: History, remove: Method, value: Any, /, *args: Any, **kwargs: Any) -> Any:
     __tracebackhide__ = True
-    if (process := history.process_of(value._kernel)) is None:
+    store, prefix = location_of(value)
+    if (process := history.process_of(store)) is None:
         return remove(value, *args, **kwargs)
-    with process.removing(Place(value.NAME, (*names_of(value._prefix), *args, *kwargs.values()))):
+    with process.removing(Place(value.NAME, (*names_of(prefix), *args, *kwargs.values()))):
         return remove(value, *args, **kwargs)
 
 
@@ -134,9 +135,7 @@ async def _on_wait(history: History, wait: Method, owner: Any, /, *args: Any, **
     try:
         return await wait(owner, *args, **kwargs)
     except (TimeoutError, trio.Cancelled) as error:
-        peer = (owner._runtime() if isinstance(owner, ShardedMap) else owner._runtime).peer
-        process = None if peer is None else history.process_of(peer.store)
-        if process is not None:
+        if (process := history.process_of(store_behind(owner))) is not None:
             place, call = _describe_call(owner, wait.__name__, args, kwargs)
             if isinstance(error, TimeoutError):
                 history.add_note(process, place, f"times out in {call}")
@@ -150,7 +149,7 @@ def _describe_call(
     owner: Any, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[Place, str]:
     if isinstance(owner, Candidate):
-        election = owner._candidacy.name
+        election = election_of(owner)
         return Place("call", (election,)), f"its wait for the leadership {election!r}"
     if isinstance(owner, Node):
         options = ", ".join(f"{key}={abbreviate(value)}" for key, value in kwargs.items())

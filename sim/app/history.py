@@ -181,9 +181,9 @@ class History(Trace):
         ):
             setattr(component, method, partial(wrapper, process, getattr(component, method)))
 
-    def process_of(self, store: Kernel) -> Process | None:
+    def process_of(self, store: Kernel | None) -> Process | None:
         """Return the process that owns `store`, if it is being recorded."""
-        process = self._processes.get(store.replica)
+        process = None if store is None else self._processes.get(store.replica)
         return process if process is not None and process.peer.store is store else None
 
     def on_stopped(self, name: str, how: str) -> None:

@@ -157,13 +157,14 @@ class Selection:
             is_named = any(term in self._headline for term in terms)
             return is_named, any(term in keys for term in terms), any(self._rank(note.place)[1:])
 
+        last = notes[-1:] if notes[0].place.kind == "call" else []
         best, notes = max(group_by(notes, rank).items())
         before = [note for note in notes if focus and note.order < focus.order]
         before.sort(key=lambda note: focus is not None and note.node == focus.node)
         by_node = group_by(reversed(notes), attrgetter("node")).values()
         latest = _interleave(own[:2] for own in by_node)
         after_fault = [note for note in notes if self._faults and note.position > self._faults[-1]]
-        candidates = chain(before[-2:], latest, after_fault[:2], reversed(notes))
+        candidates = chain(before[-2:], last, latest, after_fault[:2], reversed(notes))
         is_background = self.marked and not any(best) and notes[0].place.kind != "leader"
         return list(islice(dict.fromkeys(candidates), 2 if is_background else MAX_NOTES_PER_KIND))
 

@@ -110,6 +110,9 @@ class AppWrite:
         if self.read_stamp is not None:
             # The executor has seen all writes, but the application may have read an older value.
             return other.stamp <= self.read_stamp
+        if self.place.kind == "sharded map" and other.node == self.node:
+            # The node knows its earlier write, even if another member has executed that write.
+            return other.order < self.order
         is_own = other.dot[0] == self.dot[0] and other.dot[1] < self.dot[1]
         return is_own or other.dot in self.seen
 

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import re
+import time
 import weakref
 from contextlib import suppress
 
@@ -344,6 +345,24 @@ def test_only_the_reads_of_the_failing_task_count(library):
     assert LWWMap.__getitem__ is original
 
 
+def test_reads_and_timeouts_of_a_blocking_program_are_recorded():
+    def program(node):
+        node.map(f"of_{node.name}").get("key")
+        with suppress(TimeoutError):
+            node.sync(acks=3, timeout=1)
+        time.sleep(1)
+        assert node.name == "n0"
+
+    async def main():
+        async with SimulatedCluster(2, program=program):
+            await trio.sleep(60)
+
+    with pytest.raises(ExceptionGroup) as caught:
+        run(main, backend="blocking")
+    assert "The failing code last read: of_n1." in caught.value.__notes__[-1]
+    assert "n1 times out in sync(acks=3, timeout=1)" in caught.value.__notes__[-1]
+
+
 def test_reset_and_nested_delete_are_single_operations_with_conflicts():
     async def scenario(cluster):
         first, second = cluster["n0"], cluster["n1"]
@@ -415,6 +434,7 @@ def test_broadcasts_presence_and_timeouts_are_shown():
     assert "n0 s['k'] = 1 (applied, although the call did not succeed)" in text
     assert "n0 times out in the put of s['k'] = 1" in text
     assert "n0 times out in sync(acks=3, timeout=1)" in text
+    assert "LOST" not in text
     assert "n0 cancels sync(acks=2, timeout=60)" in text
 
 

@@ -37,6 +37,7 @@ def test_points(simulated_cluster, awarded):
     async def program(node):
         await trio.sleep(int(node.name[1]) + 1)
         while trio.current_time() < 15:
+            node.register("last_seen").set(node.name)
             node.map("points")[KEY] = node.map("points").get(KEY, 0) + 1
             await node.sync(acks=1, timeout=5)
             awarded.append(1)
@@ -57,6 +58,14 @@ def test_after(shared):
 KEY = "</script><b>flo"
 """
 
+FILTER_BY_NAME = """<script>
+const listed = () => [...knownNames].filter((name) => $("table").textContent.includes(name));
+const unfiltered = listed();
+$("name-filter").value = "points";
+$("name-filter").dispatchEvent(new Event("input"));
+document.body.append(element("output", `${unfiltered} ${listed()}`));
+</script></body>"""
+
 
 def run_suite(directory, text, *options):
     return suite(directory, text, *options, *WITHOUT_SLOW_PLUGINS).stdout
@@ -75,11 +84,13 @@ def test_failed_test_is_shrunk_with_new_fixtures_and_its_mark_repeats_it(tmp_pat
 
     (page,) = (tmp_path / "a/reports").iterdir()
     assert f"Report: {page}" in output
+    page.write_text(page.read_text().replace("</body>", FILTER_BY_NAME))
     dom = browse(tmp_path, page, "light", "--dump-dom")
     assert "<b>flo" not in dom
     selected = re.search(r'<tr[^>]*class="selected".*?</tr>', dom)[0]
     assert "['&lt;/script&gt;&lt;b&gt;flo']" in selected
     assert "LOST" in selected
+    assert "<output>last_seen,points points</output>" in dom
 
     (tmp_path / "calls").unlink()
     mark = re.search(r"^@pytest.mark.sim_seed.*", output, re.MULTILINE)[0]
