@@ -67,9 +67,8 @@ WAITS: dict[type, str] = {
 @contextmanager
 def recording_calls(history: History) -> Iterator[None]:
     """Record the calls to the nodes of `history` during the block."""
-    for kind in TYPES.values():
-        # A real node's subclasses are cached, and must not capture the wrappers.
-        locked_subclass(kind)
+    # The subclasses of a `BlockingNode` are cached, so they must not capture the wrappers.
+    locked: dict[type, type] = {kind: locked_subclass(kind) for kind in TYPES.values()}
     observers: list[tuple[dict[type, str], Method]] = [
         (READS, partial(_on_read, 0)),
         (KEY_READS, partial(_on_read, 1)),
@@ -77,13 +76,19 @@ def recording_calls(history: History) -> Iterator[None]:
         ({crdt.PNCounter: "reset", crdt.ORMap: "delete"}, _on_removal),
         ({Messaging: "on_effect"}, partial(_on_message, {})),
     ]
+
+    def wrap(owner: type, name: str, observer: Method) -> None:
+        original = vars(owner)[name]
+        restore.callback(setattr, owner, name, original)
+        setattr(owner, name, _wrap(original, partial(observer, history)))
+
     with ExitStack() as restore:
         for table, observer in observers:
             for owner, names in table.items():
                 for name in names.split():
-                    original = vars(owner)[name]
-                    restore.callback(setattr, owner, name, original)
-                    setattr(owner, name, _wrap(original, partial(observer, history)))
+                    wrap(owner, name, observer)
+                    if owner in locked and name in vars(locked[owner]):
+                        wrap(locked[owner], name, observer)
         yield
 
 

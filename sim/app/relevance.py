@@ -138,7 +138,7 @@ class Selection:
             [] if conflicts else unusual[:2],
             [each[0] for each in by_name[:MAX_LISTED_PLACES] + by_place[:MAX_LISTED_PLACES]],
             [w for c in conflicts[:1] for w in related if c.batch and w.batch == c.batch][:3],
-            *(_common_predecessor(write, related) for write in conflicts),
+            *(_start_of_conflict(write, related) for write in conflicts),
             unusual[:1],
             # A mistake that loses no write, such as an oversold counter, shows in these writes.
             related[:3],
@@ -195,12 +195,14 @@ def _removals_first(conflicts: list[AppWrite]) -> list[AppWrite]:
     return list(dict.fromkeys((undone or removals)[:1] + conflicts))
 
 
-def _common_predecessor(write: AppWrite, writes: list[AppWrite]) -> list[AppWrite]:
-    """Return the first of `writes` that `write` and its winner had seen in their place."""
+def _start_of_conflict(write: AppWrite, writes: list[AppWrite]) -> list[AppWrite]:
+    """Return the last write that both sides had seen, and the first that only the winner had."""
     if (winner := write.lost_to) is None:
         return []
-    earlier = (w for w in writes if w.place == winner.place and w is not write and w is not winner)
-    return [w for w in earlier if write.has_seen(w) and winner.has_seen(w)][:1]
+    earlier = [w for w in writes if w.place == winner.place and winner.has_seen(w)]
+    earlier.sort(key=attrgetter("order"))
+    by_seen = group_by(earlier, write.has_seen)
+    return by_seen.get(True, [])[-1:] + by_seen.get(False, [])[:1]
 
 
 def _around(writes: list[AppWrite], faults: list[int]) -> Iterator[AppWrite]:

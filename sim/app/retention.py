@@ -37,7 +37,9 @@ class EventLog(Generic[E]):
         self._count = 0
         self._recent: deque[E] = deque()
         self._older: dict[object, list[E]] = {}
-        self._by_length = SortedKeyList(key=lambda events: (len(events), -events[0].order))
+        self._by_length: SortedKeyList[list[E], tuple[int, int]] = SortedKeyList(
+            key=lambda events: (len(events), -events[0].order)
+        )
         """The lists in `_older`. The last list is the next to lose an event."""
 
     def __iter__(self) -> Iterator[E]:

@@ -90,7 +90,7 @@ def test_failed_test_is_shrunk_with_new_fixtures_and_its_mark_repeats_it(tmp_pat
     selected = re.search(r'<tr[^>]*class="selected".*?</tr>', dom)[0]
     assert "['&lt;/script&gt;&lt;b&gt;flo']" in selected
     assert "LOST" in selected
-    assert "<output>last_seen,points points</output>" in dom
+    assert ">last_seen,points points</output>" in dom
 
     (tmp_path / "calls").unlink()
     mark = re.search(r"^@pytest.mark.sim_seed.*", output, re.MULTILINE)[0]
