@@ -173,7 +173,7 @@ def _final_values(history: History, shown: Selection) -> list[str]:
             for index, (value, nodes) in enumerate(distinct)
         )
         lines.append(f"  {label(place)}: {'; '.join(readings)}")
-        if place.kind in COUNTERS:
+        if place.kind in COUNTERS and first[place] > 0:
             lines += _remainders(history, place)[-2:]
     return lines
 
@@ -193,7 +193,7 @@ def _remainders(history: History, place: Place) -> list[str]:
         if total > 0 and ended.how == "crash":
             lines.append(
                 f"    {ended.name} had added {total} more than it had subtracted when it crashed"
-                f" at {ended.at / SECOND:.3f} s"
+                f" at {ended.at / SECOND:.3f} s, counting the writes that survived"
             )
     return lines
 

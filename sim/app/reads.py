@@ -11,6 +11,7 @@ from traceback import walk_stack, walk_tb
 from types import CodeType
 
 from coterie.node.errors import leaf_exceptions
+from coterie.sim.app.pauses import current_process
 from coterie.sim.app.retention import remember
 from coterie.sim.app.writes import Path
 
@@ -29,6 +30,7 @@ class Reads:
         """The names that any task has read."""
         self._by_task: dict[tuple[int, CodeType], dict[Path, int]] = {}
         """The time of each read. Keeping the frame itself would keep its node alive."""
+        self._of_scenario: dict[Path, int] = {}
 
     def add(self, path: Path, at: int) -> None:
         """Record that the calling task reads `path`."""
@@ -47,9 +49,15 @@ class Reads:
             remember(reads, path, at, MAX_READS_PER_TASK)
             remember(self._by_task, task, reads, MAX_TASKS)
             remember(self.names, path[0], None)
+            if current_process.get() is None:
+                self._of_scenario = reads
 
     def before(self, error: BaseException) -> dict[Path, int]:
         """Return the paths that the tasks that raised `error` have read, with the latest last."""
+        modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__))
+        if not any(module.startswith("coterie.sim.app.") for module in modules):
+            # The test has failed after the run, when it checked what the scenario had read.
+            return self._of_scenario
         reads: dict[Path, int] = {}
         for leaf in leaf_exceptions(error):
             for frame, _ in walk_tb(leaf.__traceback__):

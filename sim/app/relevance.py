@@ -70,7 +70,8 @@ class Selection:
         if not self.marked and not (reads and related):
             read = [write for write in latest_first if write.place.names[0] in self._read_names]
             self.guesses = _removals_first([write for write in read if write.lost_to])[:2]
-            self.writes += self._choose_writes(read, self.guesses)[: 4 if related else None]
+            limit = 2 * len(self.guesses) if related else None
+            self.writes += self._choose_writes(read, self.guesses)[:limit]
         for paths in list(group_by(reversed(reads), itemgetter(0)).values())[:MAX_LISTED_PLACES]:
             self.writes += islice(
                 (w for w in latest_first if paths[0] in prefixes(w.place.path)), 1

@@ -14,6 +14,7 @@ from traceback import walk_tb
 from typing import Any, NamedTuple
 
 from coterie.node.errors import leaf_exceptions
+from coterie.sim.app.relevance import Selection
 from coterie.sim.app.runner import Run, Supervisor
 from coterie.sim.app.schedule import Fault
 from coterie.sim.search.shrink import OutOfTimeError, ddmin
@@ -110,10 +111,10 @@ def _not_reproduced(result: str) -> str:
 
 
 def _has_marks(attempt: Attempt) -> bool:
-    """Return whether the last run of `attempt` has lost or destroyed a write."""
+    """Return whether the failure of `attempt` concerns a lost or destroyed write."""
     assert attempt.run is not None
-    attempt.run.history.mark_lost_writes()
-    return any(write.is_marked for write in attempt.run.history.writes)
+    assert attempt.error is not None
+    return bool(Selection(attempt.run.history, attempt.error, faults=[]).marked)
 
 
 def _count(faults: Sequence[Fault]) -> str:

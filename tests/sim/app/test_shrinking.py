@@ -117,6 +117,7 @@ async def conflict(cluster):
     for name in "n0", "n1":
         cluster[name].register("motd").set(name)
         await trio.sleep(1)
+    return cluster["n0"].register("motd").value
 
 def test_without_traceback(simulated_cluster):
     async def scenario(cluster):
