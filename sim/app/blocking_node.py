@@ -18,7 +18,7 @@ from functools import partial
 from queue import Empty
 from traceback import walk_stack
 from types import FrameType
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 import outcome
 import trio
@@ -33,11 +33,13 @@ from coterie.node.threaded.thread import ThreadedRuntime
 from coterie.sim.app.asyncio_node import InlineLock, InlineRuntime, InlineThread
 from coterie.sim.app.event_loop import CLEANUP_TIMEOUT_SECONDS, create_gathering_future
 from coterie.sim.app.isolation import application_code, redirections
-from coterie.sim.app.runner import current_run
 from coterie.sim.app.stand_ins import replaced
-from coterie.sim.app.system import AppHost
 from coterie.sim.app.world import module_of, thread_state
 from coterie.sim.errors import SimError
+
+if TYPE_CHECKING:
+    from coterie.sim.app.runner import Run
+    from coterie.sim.app.system import AppHost
 
 try:
     from greenlet import getcurrent, greenlet
@@ -131,9 +133,9 @@ class VirtualWakeups:
 class ProgramLock(InlineLock):
     """The lock of a node whose callers wait in virtual time."""
 
-    def __init__(self) -> None:
+    def __init__(self, run: Run) -> None:
         super().__init__()
-        self._run = current_run()
+        self._run = run
         # Every call of a `BlockingNode` enters `caller_lock`.
         self.caller_lock = self
 
@@ -195,16 +197,16 @@ class SimulatedBlockingNode(BlockingNode):
 
     _lock: ProgramLock
 
-    def __init__(self, config: Config, host: AppHost) -> None:
+    def __init__(self, config: Config, host: AppHost, run: Run) -> None:
+        self._run = run
         super().__init__(config)
         self._runtime.values.locks_reads = True
         self._host = host
-        self._run = current_run()
         self._stop_requested = trio.Event()
         self._has_left = trio.Event()
 
     def _create_runtime(self, config: Config) -> ThreadedRuntime:
-        return InlineRuntime(config, self.START, ProgramLock())
+        return InlineRuntime(config, self.START, ProgramLock(self._run))
 
     def _require_thread(self) -> Any:
         self._lock.check()

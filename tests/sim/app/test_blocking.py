@@ -99,6 +99,25 @@ def test_programs_exchange_data_and_leave():
     assert seen == ["milk", "milk", "left"]
 
 
+def test_setdefault_waits_for_the_initial_data():
+    found = []
+
+    def program(node):
+        if node.name == "n1" and time.monotonic() > 1:
+            found.append(node.map("settings").setdefault("color", "blue"))
+
+    async def main():
+        async with SimulatedCluster(2, program=program, ready_timeout=0) as cluster:
+            cluster["n0"].map("settings")["color"] = "red"
+            await trio.sleep(2)
+            cluster.crash("n1")
+            await cluster.restart("n1", lose_disk=True)
+            await trio.sleep(10)
+
+    run(main, backend="blocking")
+    assert found == ["red"]
+
+
 def test_pause_freezes_the_program():
     woke = []
 

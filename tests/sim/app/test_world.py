@@ -221,6 +221,8 @@ def test_crash_ends_tasks_that_share_a_condition(backend, create, others):
 
     async def program(node):
         condition = create()
+        if not others:
+            await consume(condition)
         async with anyio.create_task_group() as group:
             for _ in range(others):
                 group.start_soon(consume, condition)
