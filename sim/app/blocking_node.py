@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import inspect
 import math
-import sys
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Future
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from queue import Empty
@@ -22,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 import outcome
 import trio
+from greenlet import getcurrent, greenlet
 
 from coterie.node import BlockingNode, Config, Node, NodeClosed
 from coterie.node.concurrency.initial_data import RETRY_INTERVAL_SECONDS, InitialDataMissing
@@ -31,64 +31,34 @@ from coterie.node.messaging import Answerer
 from coterie.node.threaded.query_handlers import call_handler
 from coterie.node.threaded.thread import ThreadedRuntime
 from coterie.sim.app.asyncio_node import InlineLock, InlineRuntime, InlineThread
-from coterie.sim.app.event_loop import CLEANUP_TIMEOUT_SECONDS, create_gathering_future
-from coterie.sim.app.isolation import application_code, redirections
+from coterie.sim.app.event_loop import CLEANUP_TIMEOUT_SECONDS
+from coterie.sim.app.isolation import application_code
 from coterie.sim.app.stand_ins import replaced
-from coterie.sim.app.world import module_of, thread_state
+from coterie.sim.app.world import thread_state
 from coterie.sim.errors import SimError
 
 if TYPE_CHECKING:
     from coterie.sim.app.runner import Run
     from coterie.sim.app.system import AppHost
 
-try:
-    from greenlet import getcurrent, greenlet
-except ImportError:
-    raise SimError('backend="blocking" needs greenlet; try: pip install "coterie[sim]"') from None
-
 T = TypeVar("T")
 
 MAX_CANCELLATIONS = 100
-"""How often a stopped program may catch its cancellation, as a loop with a bare `except` does."""
-
-EVENT_POLL_SECONDS = 0.05
-
-_abandoned: list[greenlet] = []
-"""The programs that ignore cancellation. Freeing a greenlet would resume it."""
+"""A program is abandoned after it has caught this many cancellations, as a bare `except` does."""
 
 
 def wait(function: Callable[[], Awaitable[T]]) -> T:
     """Suspend the calling program until the async `function` returns."""
     __tracebackhide__ = True
-    parent = getcurrent().parent
+    # This reference keeps an abandoned program alive, because freeing a greenlet resumes it.
+    program = getcurrent()
+    parent = program.parent
     if thread_state.wait is None or parent is None:
         raise SimError(
             "only a program can wait for a simulated BlockingNode; try: await cluster[name] instead"
         )
     result: T = parent.switch(function).unwrap()
     return result
-
-
-@contextmanager
-def blocking_redirections() -> Iterator[None]:
-    """Isolate blocking programs, and let `while not stop.wait(5)` take virtual time."""
-    real_wait = threading.Event.wait
-
-    def wait_for_event(event: threading.Event, timeout: float | None = None) -> bool:
-        # The standard library waits for real threads, as in `Thread.start`.
-        package = module_of(sys._getframe(1)).partition(".")[0]
-        if thread_state.wait is None or package in sys.stdlib_module_names:
-            return real_wait(event, timeout)
-        deadline = math.inf if timeout is None else trio.current_time() + timeout
-        while not event.is_set():
-            remaining = max(0.0, deadline - trio.current_time())
-            thread_state.wait(min(remaining, EVENT_POLL_SECONDS))
-            if remaining <= EVENT_POLL_SECONDS:
-                break
-        return event.is_set()
-
-    with redirections(create_gathering_future), replaced(threading.Event, "wait", wait_for_event):
-        yield
 
 
 class VirtualCall(Future[T]):
@@ -288,13 +258,12 @@ class SimulatedBlockingNode(BlockingNode):
                 request = program.switch(*args)
             if program.dead:
                 return request
-            result = await outcome.acapture(self._serve, request, cleanup_deadline)
+            result: object = await outcome.acapture(self._serve, request, cleanup_deadline)
             if isinstance(result, outcome.Error) and not isinstance(result.error, Exception):
                 if not cancellations:
                     cleanup_deadline = trio.current_time() + CLEANUP_TIMEOUT_SECONDS
                 cancellations += 1
             args = (result,)
-        _abandoned.append(program)
         return None
 
     async def _serve(self, request: Callable[[], Awaitable[T]], cleanup_deadline: float) -> T:

@@ -19,7 +19,7 @@ MAX_TASKS = 100
 MAX_READS_PER_TASK = 200
 
 SCHEDULERS = ("trio._core._run", "asyncio.events")
-LIBRARIES = ("coterie", "trio", "asyncio", "greenback", "outcome", "contextlib", "collections")
+LIBRARIES = ("coterie", "trio", "asyncio", "outcome", "contextlib", "collections")
 
 
 class Reads:

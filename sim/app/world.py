@@ -129,6 +129,9 @@ class World:
             return name == "sleep" and thread_state.wait is not None
         if name == "urandom":
             return not _needs_real_entropy(caller)
+        # Some releases of time-machine call the stand-in through functions of their own.
+        while module_of(caller) == "time_machine" and caller.f_back is not None:
+            caller = caller.f_back
         return not module_of(caller).startswith(REAL_CLOCK_CALLERS)
 
     def on_poll(self) -> None:
