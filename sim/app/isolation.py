@@ -24,6 +24,7 @@ from typing import Any, NoReturn, TypeVar
 import sniffio
 import trio
 
+from coterie.node.coordination.cache import Flight
 from coterie.node.threaded.base import ThreadedNodeBase
 from coterie.sim.app.stand_ins import replaced
 from coterie.sim.app.world import module_of, thread_state
@@ -105,7 +106,7 @@ def redirections(create_gathering_future: Callable[..., object]) -> Iterator[Non
 
 @contextmanager
 def virtual_event_waits() -> Iterator[None]:
-    """Let `while not stop.wait(5)` take virtual time in a blocking program."""
+    """Let `while not stop.wait(5)` and memoized calls take virtual time in a blocking program."""
     real_wait = threading.Event.wait
 
     def wait_for_event(event: threading.Event, timeout: float | None = None) -> bool:
@@ -121,7 +122,16 @@ def virtual_event_waits() -> Iterator[None]:
                 break
         return event.is_set()
 
-    with replaced(threading.Event, "wait", wait_for_event):
+    def wait_for_flight(flight: Flight, timeout: float | None = None) -> Any:
+        # A real wait would keep the query handler that computes the value from ever finishing.
+        while thread_state.wait is not None and not flight.done():
+            thread_state.wait(EVENT_POLL_SECONDS)
+        return Future.result(flight, timeout)
+
+    with (
+        replaced(threading.Event, "wait", wait_for_event),
+        replaced(Flight, "result", wait_for_flight),
+    ):
         yield
 
 

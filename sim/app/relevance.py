@@ -140,6 +140,7 @@ class Selection:
             [each[0] for each in by_name[:MAX_LISTED_PLACES] + by_place[:MAX_LISTED_PLACES]],
             [w for c in conflicts[:1] for w in related if c.batch and w.batch == c.batch][:3],
             *(_start_of_conflict(write, related) for write in conflicts),
+            *(_first_before_renewals(write, related) for write in conflicts if write.ttl),
             unusual[:1],
             # A mistake that loses no write, such as an oversold counter, shows in these writes.
             related[:3],
@@ -204,6 +205,14 @@ def _start_of_conflict(write: AppWrite, writes: list[AppWrite]) -> list[AppWrite
     earlier.sort(key=attrgetter("order"))
     by_seen = group_by(earlier, write.has_seen)
     return by_seen.get(True, [])[-1:] + by_seen.get(False, [])[:1]
+
+
+def _first_before_renewals(write: AppWrite, writes: list[AppWrite]) -> list[AppWrite]:
+    """Return the losing node's first write that the winner had not seen, as of a second lease."""
+    if (winner := write.lost_to) is None:
+        return []
+    own = [w for w in writes if (w.place, w.node) == (write.place, write.node)]
+    return sorted((w for w in own if not winner.has_seen(w)), key=attrgetter("order"))[:1]
 
 
 def _around(writes: list[AppWrite], faults: list[int]) -> Iterator[AppWrite]:

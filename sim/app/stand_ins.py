@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
@@ -85,10 +85,9 @@ def _scan(owner: object) -> Iterator[Reference]:
     # `isinstance` would evaluate lazy proxies, such as Django's settings.
     for name, value in list(vars(owner).items()):
         if type(value) is FunctionType:
-            if value.__defaults__ and any(map(_is_replaceable, value.__defaults__)):
-                yield Reference(value, "__defaults__")
-            if value.__kwdefaults__ and any(map(_is_replaceable, value.__kwdefaults__.values())):
-                yield Reference(value, "__kwdefaults__")
+            yield from _scan_function(value)
+        elif type(value) in (classmethod, staticmethod) and type(value.__func__) is FunctionType:
+            yield from _scan_function(value.__func__)
         elif type(owner) is ModuleType and issubclass(type(value), type):
             if vars(value).get("__module__") == owner.__name__:
                 yield from _scan(value)
@@ -97,6 +96,19 @@ def _scan(owner: object) -> Iterator[Reference]:
         # The name counts too, because freezegun may have replaced the function for now.
         if type(owner) is ModuleType and name in REPLACEABLE_NAMES:
             yield Reference(owner, name)
+
+
+def _scan_function(function: FunctionType) -> Iterator[Reference]:
+    if function.__defaults__ and any(map(_is_replaceable, function.__defaults__)):
+        yield Reference(function, "__defaults__")
+    if function.__kwdefaults__ and any(map(_is_replaceable, function.__kwdefaults__.values())):
+        yield Reference(function, "__kwdefaults__")
+    # The constructor of a dataclass has each `default_factory` in its closure.
+    for cell in function.__closure__ or ():
+        # An empty cell raises `ValueError`.
+        with suppress(ValueError):
+            if _is_replaceable(cell.cell_contents):
+                yield Reference(cell, "cell_contents")
 
 
 def _is_replaceable(value: object) -> bool:

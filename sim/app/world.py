@@ -19,6 +19,7 @@ from typing import Any
 
 from trio.testing import MockClock
 
+from coterie.node import NodeClosed
 from coterie.sim.app.pauses import current_process
 from coterie.sim.app.polling import BUSY_PAUSE_SECONDS
 from coterie.sim.app.stand_ins import replaced, replaced_everywhere
@@ -40,6 +41,11 @@ callers belong to a real one, such as a `BlockingNode` that a fixture has starte
 
 MAX_POLLS_PER_INSTANT = 10_000
 """How often code that never waits may read a clock or call a `BlockingNode` before time passes."""
+
+BUSY_WAIT_POLLS = 100_000
+"""After this many polls, a blocking program is taken to be in a busy wait, and not in bulk work."""
+
+BUSY_WAIT_POLLS_PER_PAUSE = 50
 
 MAX_REAL_SLEEP_SECONDS = 0.01
 """How long `time.sleep` lets real threads run, if its caller cannot wait in virtual time."""
@@ -139,8 +145,13 @@ class World:
         now = self.clock.current_time()
         self._polls = self._polls + 1 if now == self._polled_at else 1
         self._polled_at = now
-        if self._polls % MAX_POLLS_PER_INSTANT == 0:
+        polls = self._polls
+        is_busy_wait = polls > BUSY_WAIT_POLLS and thread_state.wait is not None
+        if polls % (BUSY_WAIT_POLLS_PER_PAUSE if is_busy_wait else MAX_POLLS_PER_INSTANT) == 0:
             self.sleep(BUSY_PAUSE_SECONDS)
+            # The application has not waited, so the count continues.
+            self._polls = polls
+            self._polled_at = self.clock.current_time()
 
     def stall(self, seconds: float) -> None:
         """Advance the clock while no task can run."""
@@ -160,6 +171,9 @@ class World:
         if thread_state.wait is not None:
             thread_state.wait(seconds)
             return
+        system = getattr(current_process.get(), "system", None)
+        if system is not None and system.crashed.is_set():
+            raise NodeClosed("the node has crashed")
         time.sleep(min(seconds, MAX_REAL_SLEEP_SECONDS))
         if thread_state.slept_seconds is None:
             self.stall(seconds)

@@ -118,6 +118,31 @@ def test_setdefault_waits_for_the_initial_data():
     assert found == ["red"]
 
 
+def test_long_busy_wait_takes_few_polls():
+    def program(node):
+        assert any(time.monotonic() > 5 for _ in range(200_000))
+
+    simulate(program)
+
+
+def test_program_and_handler_share_a_memoized_call():
+    found = []
+
+    def program(node):
+        @node.cache("prices").memoize
+        def load():
+            time.sleep(1)
+            return uuid4().hex
+
+        node.answer("price", lambda _: load())
+        responses = node.query("price")
+        found.append(load())
+        found.append(next(responses).payload)
+
+    simulate(program)
+    assert found[0] == found[1]
+
+
 def test_pause_freezes_the_program():
     woke = []
 

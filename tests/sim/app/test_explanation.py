@@ -465,3 +465,23 @@ def test_history_keeps_no_store_of_a_stopped_node():
             assert store() is None
 
     run(main)
+
+
+def test_second_holder_of_a_lease_is_shown_when_it_takes_the_lease():
+    async def scenario(cluster):
+        async def hold(name):
+            locks = cluster[name].map("locks")
+            if locks.get("report") in (None, name):
+                locks.put("report", name, ttl=3)
+            await trio.sleep(0.5)
+
+        await hold("n0")
+        cluster.partition({"n0"})
+        for _ in range(12):
+            await hold("n1")
+            await hold("n0")
+        await heal(cluster)
+        cluster.partition({"n2"})
+        await heal(cluster)
+
+    assert "13.500 s n1 locks['report'] = 'n1' (ttl 3 s)" in explanation(scenario)

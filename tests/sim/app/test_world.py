@@ -1,12 +1,15 @@
 """The application's clocks, entropy, threads and crashes follow the simulation."""
 
 import asyncio
+import gc
 import os
 import secrets
 import sys
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from importlib import import_module
 from time import monotonic as imported_monotonic
@@ -53,6 +56,23 @@ def test_clocks_follow_the_host(backend):
 
     run(main, backend=backend)
     assert seen == {"n0": ({START + 5}, {5}), "n1": ({START - 55}, {5})}
+
+
+@dataclass
+class Lease:
+    taken_at: float = field(default_factory=time.monotonic)
+
+    @classmethod
+    def take(cls, timer=time.monotonic):
+        return cls(timer())
+
+
+def test_default_factories_and_class_methods_follow_the_clock():
+    async def main():
+        await trio.sleep(5)
+        return Lease(), Lease.take()
+
+    assert run(main).value == (Lease(5), Lease(5))
 
 
 @both_backends
@@ -180,7 +200,7 @@ def test_code_that_blocks_on_a_clock_ends():
 
 
 @both_backends
-@pytest.mark.parametrize("wait", [0, 1, "thread"])
+@pytest.mark.parametrize("wait", [0, 1, "thread", "time.sleep"])
 def test_crashed_program_cannot_wait_behind_a_shield(backend, wait):
     log = []
 
@@ -194,6 +214,8 @@ def test_crashed_program_cannot_wait_behind_a_shield(backend, wait):
             with anyio.CancelScope(shield=True):
                 if wait == "thread":
                     await anyio.to_thread.run_sync(log.append, "thread")
+                elif wait == "time.sleep":
+                    time.sleep(1)  # noqa: ASYNC251
                 else:
                     await anyio.sleep(wait)
                 log.append("released")
@@ -233,6 +255,19 @@ def test_crash_ends_tasks_that_share_a_condition(backend, create, others):
             await anyio.sleep(1)
             cluster.crash("n0")
             await anyio.sleep(1)
+
+    run(main, backend=backend)
+
+
+@both_backends
+def test_crashed_node_is_freed(backend):
+    async def main():
+        async with SimulatedCluster(1) as cluster:
+            node = weakref.ref(cluster["n0"])
+            cluster.crash("n0")
+            await anyio.sleep(1)
+            gc.collect()
+            assert node() is None
 
     run(main, backend=backend)
 
