@@ -191,7 +191,7 @@ class SimulatedBlockingNode(BlockingNode):
         """Start leaving the cluster, without waiting."""
         self._lock.call(self._stop_requested.set)
 
-    def wait_for_end(self, timeout: float | timedelta) -> None:
+    def wait_for_end(self, timeout: float | timedelta | None) -> None:
         """Wait for at most `timeout` virtual seconds until `stop` has taken effect."""
         with suppress(TimeoutError):
             self._wait(self._has_left.wait, timeout)
