@@ -53,6 +53,7 @@ class LaneOwner:
             SimpleNamespace(handlers={}),
             flush=lambda _: None,
             when_saved=lambda callback, now: callback(now),
+            has_data_of=lambda _: True,
         )
 
     def run_pending(self) -> None:
