@@ -413,7 +413,9 @@ class History(Trace):
         if self.ended_at is not None:
             return
         self.ended_at = self._clock()
-        running = dict(sorted((each.name, each.peer) for each in self._processes.values()))
+        # The clusters of one run share their names. The process that started last counts.
+        processes = sorted(self._processes.values(), key=lambda each: each.name)
+        running = {each.name: each.peer for each in processes}
         stopped = {each.name: each for each in self.exits.values() if each.name not in running}
         writes = [write for write in self.writes if write.place.kind != "sharded map"]
         keys = {write.place: write.key for write in writes if write.place.kind != "ormap"}
