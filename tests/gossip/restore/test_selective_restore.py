@@ -284,7 +284,7 @@ async def test_full_restore_completes_a_selective_restore(path, kind):
         await old.backup(path)
         digest = new.digest()
         assert (await new.restore(path, dry_run=True)).added == 5
-        for invalid, error in ("a", TypeError), ([], ValueError), (["a", "typo"], BackupError):
+        for invalid, error in ([1], TypeError), ([], ValueError), (["a", "typo"], BackupError):
             with pytest.raises(error):
                 await new.restore(path, only=invalid)
         assert new.digest() == digest

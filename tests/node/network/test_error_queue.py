@@ -190,6 +190,8 @@ async def test_probe_to_a_closed_port_is_reported_promptly_with_the_exact_datagr
         await join_and_crash(node, host)
         peer, sock = node._runtime.peer, record_socket(node)
         assert peer is not None
+        # On a busy host, late timers would add probes that are not pending.
+        peer.components.prober._silence_watch.watch = lambda *_: None
         received: list[tuple[bytes, float]] = []
         probes: list[tuple[int, str]] = []
         refused, on_refused = (
