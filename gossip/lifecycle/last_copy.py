@@ -32,7 +32,7 @@ class LastCopy:
         """The addresses that have been silent since `begin`."""
 
     def begin(self, now: int) -> None:
-        """Treat the addresses as silent again, whatever their hosts have reported before."""
+        """Treat the addresses as silent again, unless `ClosedPorts` knows them to be closed."""
         self._began_at = now
         self._ask_at = now
         self._addresses = self._reconnect.once_occupied_addresses()
