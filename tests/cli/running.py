@@ -30,7 +30,7 @@ def run_reporting(capsys: Output, *arguments: str) -> str:
     code = run(*arguments)
     out, err = capsys.readouterr()
     assert code == 0, err
-    assert err.startswith("the backup holds ")
+    assert err.startswith("the backup holds "), err
     return out
 
 

@@ -32,6 +32,9 @@ def test_each_recipe_recovers_from_its_accident(application, capsys, monkeypatch
     def coterie(command):
         return run_ok(capsys, *command.split()).strip()
 
+    def count_present(agent):
+        return json.loads(coterie(f"--agent {agent.http} info -o json"))["quorum"]["present"]
+
     monkeypatch.chdir(tmp_path)
     with ready_agents(["db-1", "db-2"]) as (survivor, lost):
         monkeypatch.setenv("COTERIE_AGENT", survivor.http)
@@ -55,7 +58,12 @@ def test_each_recipe_recovers_from_its_accident(application, capsys, monkeypatch
         coterie("wait --for shards")
         survivor.kill()
         coterie(f"--agent {lost.http} map put prices rice 4")
-        run_reporting(capsys, "--agent", lost.http, "backup", "nightly.backup")
+        # The backup's warning depends on whether the agent has noticed the failure.
+        until(lambda: count_present(lost) == 1)
+        assert run("--agent", lost.http, "backup", "nightly.backup") == 0
+        warning, summary = capsys.readouterr().err.splitlines()
+        assert "the agent is in a minority (1 of 2 members)" in warning
+        assert summary.startswith("the backup holds ")
         lost.kill()
         shutil.rmtree(lost.directory / lost.name)
         survivor.start(join=[])
