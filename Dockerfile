@@ -10,6 +10,9 @@ RUN sed -n 's/^\([a-z].*==[^ ]*\).*/\1/p' requirements.lock > versions \
 
 FROM python:3.13-slim
 COPY --from=build /opt/coterie /opt/coterie
+# The base image has no bytecode for the standard library, and the agent's user cannot write any.
+RUN python -c "import compileall, sysconfig; \
+compileall.compile_dir(sysconfig.get_path('stdlib'), quiet=2)"
 # Use a numeric user id, so that Kubernetes can verify that the user is not root.
 RUN useradd --uid 7847 --home-dir /var/lib/coterie --shell /usr/sbin/nologin coterie \
     && install --directory --mode 700 --owner coterie --group coterie /var/lib/coterie

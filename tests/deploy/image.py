@@ -6,6 +6,7 @@ container has its own network namespace, connected to a bridge.
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from contextlib import ExitStack, suppress
@@ -22,6 +23,17 @@ from tests.waiting import until
 IMAGE = "localhost/coterie"
 PYTHON = "--include=python3,python3-venv,ca-certificates"
 
+
+LIST_UNCOMPILED = """
+import http.client, os, sys
+import coterie.agent.daemon
+coterie.agent.daemon.import_server()
+for name, module in list(sys.modules.items()):
+    cached = getattr(module, "__cached__", None)
+    if cached and not os.path.exists(cached):
+        print(name)
+"""
+"""A program that prints the modules of the agent and its health check that have no bytecode."""
 
 OWN = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
 """The command prefix that starts a program in new namespaces, and kills its children with it."""
@@ -51,6 +63,9 @@ def build(folder):
     engine, files = Engine(folder), folder / "base"
     run("debootstrap", "--variant=minbase", PYTHON, "bookworm", files, stdout=subprocess.DEVNULL)
     (files / "usr/bin/python").symlink_to("python3")
+    # The official Python images have no bytecode either.
+    for cache in list((files / "usr/lib").rglob("__pycache__")):
+        shutil.rmtree(cache)
     container = engine("from", "scratch")
     engine("copy", container, files, "/")
     base = dict(instructions((ROOT / "Dockerfile").read_text()))["FROM"]
@@ -146,6 +161,8 @@ def main(folder):
         every = [first, second, third]
         until(lambda: all(each.is_ready() for each in every), 60)
         checks = [each.run(*each.check).returncode for each in every]
+        listing = first.run("python", "-c", LIST_UNCOMPILED)
+        assert (listing.returncode, listing.stdout) == (0, ""), listing
         until(lambda: all([*each.members().values()] == ["alive"] * 3 for each in every))
         third.cli("map", "put", "kept", "before", "1")
         until(lambda: "before" in first.cli("map", "get", "kept"))
