@@ -4,6 +4,8 @@ import os
 import signal
 import sys
 
+from coterie.cli.fast_imports import importing_without_gc
+
 
 def main() -> int:
     """Import the command-line interface and run it."""
@@ -20,7 +22,8 @@ def main() -> int:
                 os.open(os.devnull, os.O_RDWR)
     elif os.getpid() == 1:
         fork_under_init()
-    from coterie.cli.command import main as command
+    with importing_without_gc():
+        from coterie.cli.command import main as command
 
     return command()
 
