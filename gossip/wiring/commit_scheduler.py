@@ -7,7 +7,8 @@ is durable.
   outside the store, as the member list does (`Persistence.waiters` and `Persistence.pending`).
 * The same holds when this member has written to an internal value or to a bounded counter. If a
   crash loses a decrement of a bounded counter, the same amount can be spent again.
-* The member's other writes are emitted no later than their push.
+* The member's other writes are emitted with their push. In a burst, they also wait until
+  `BURST_COMMIT_INTERVAL_NS` after the previous commit of such writes.
 * Other members' writes, the counts of approximate rate limiters and the truncation of the log wait
   for up to `MAX_COMMIT_DELAY_NS`.
 
@@ -26,6 +27,11 @@ from coterie.gossip.timing import MILLISECOND, SECOND
 
 MAX_COMMIT_DELAY_NS = 700 * MILLISECOND
 """How long a change may wait for a commit. This leaves the disk time to save it within a second."""
+
+BURST_COMMIT_INTERVAL_NS = 25 * MILLISECOND
+"""Interval between the commits of a burst of writes for which no caller waits. A small cluster
+pushes each write separately, so a commit with every push would sync the disk for every write.
+"""
 
 MAX_DELAYED_KEYS = 2000
 """This many changed keys are emitted without delay, because encoding them holds the lock."""
@@ -51,9 +57,11 @@ class CommitScheduler:
         """
         self._commit_at: int | None = None
         """When the delayed changes are due. None if no change is known to be delayed."""
-        self._next_coalesce_at = self._next_timed_records_at = 0
+        self._next_coalesce_at = 0
+        self._next_timed_records_at = 0
+        self._next_burst_commit_at = 0
         self._has_own_writes = False
-        """Whether any of the unsaved updates must be emitted with its push."""
+        """Whether any unsaved update is an ordinary write of this member's application."""
         self._checked_counter = 0
         """The counter of the latest local write that `on_write` has handled."""
 
@@ -74,9 +82,10 @@ class CommitScheduler:
         for key in map(log.get, range(self._checked_counter + 1, last + 1)):
             if key and key.startswith(COUNTS_KEY_PREFIX):
                 continue
-            self._has_own_writes = True
             if key and (key.startswith(INTERNAL_KEY_PREFIX) or leaf_type(key) is BoundedCounter):
                 self._persistence.commit_soon()
+            else:
+                self._has_own_writes = True
         self._checked_counter = last
         # A driver for an earlier release expects each write's records in the same `Peer` call.
         if not self._persistence.expects_confirmations:
@@ -85,7 +94,10 @@ class CommitScheduler:
     def finish_step(self, now: int, *, is_running: bool) -> None:
         """Emit the unsaved records if they are due, or else schedule their commit."""
         if self._has_own_writes and not self._store.queues.unsent:
-            self._persistence.commit_soon()
+            if now >= self._next_burst_commit_at:
+                self._persistence.commit_soon()
+            else:
+                self.commit_by(self._next_burst_commit_at)
         if not self._persistence.is_durable:
             # Without a disk, this only discards the records.
             self._persistence.take_effects(self._store)
@@ -120,6 +132,8 @@ class CommitScheduler:
             self._next_timed_records_at = now + TIMED_RECORDS_INTERVAL_NS
             self._persistence.save_timed_records(now)
         self._outbox.effects += self._persistence.take_effects(self._store)
+        if self._has_own_writes:
+            self._next_burst_commit_at = now + BURST_COMMIT_INTERVAL_NS
         self._has_own_writes, self._commit_at = False, None
         self._timers.stop("commit")
         self._next_coalesce_at = now + COALESCE_INTERVAL_NS

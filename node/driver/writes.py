@@ -21,7 +21,8 @@ The node's thread continues:
    made the write, `NodeLock.run_locked` calls `FlushSchedule.on_changes`, which requests a turn.
 5. `Peer.flush` and `Peer.wake` both ask `PushSender.on_local_writes` to push the write, now or from
    a timer. The push yields `Transmit` effects. `CommitScheduler.finish_step` emits the unsaved
-   records as a `Persist` effect, no later than the push unless the disk is busy.
+   records as a `Persist` effect with the push, unless the disk is busy or the write continues a
+   burst.
 6. `Driver.perform` passes each `Transmit` to `Driver.transmit`, which writes to the socket, and
    each `Persist` to `Disk.save`, which queues the records.
 7. The task `Disk.run` collects the latest records through `Driver.on_commit_start`, and commits

@@ -42,9 +42,40 @@ def test_writes_of_another_member_share_commits_and_wait_less_than_a_second(net)
     assert committed(reader) == reader.context()
 
 
-def test_own_writes_are_committed_with_their_push(net):
-    for _ in write_steadily(net):
-        assert committed(net.peers["n0"]).covers(net.peers["n1"].context())
+def write(net, peer, value):
+    peer.map("m")["key"] = value
+    peer.flush(net.now)
+    net.perform_effects(peer)
+
+
+def test_isolated_writes_are_committed_with_their_push(net):
+    peer = net.peers["n0"]
+    for number in range(10):
+        write(net, peer, number)
+        assert committed(peer) == peer.context()
+        net.run(0.026)
+
+
+def test_isolated_write_does_not_wait_after_the_commit_of_a_bounded_counter(net):
+    peer = net.peers["n0"]
+    peer.open_value("stock", BoundedCounter).increment(5)
+    net.run(0.005)
+    write(net, peer, 1)
+    assert committed(peer) == peer.context()
+
+
+def test_writes_of_a_burst_share_commits_and_wait_at_most_25_ms(net):
+    peer = net.peers["n0"]
+    history = []
+    for number in range(200):
+        write(net, peer, number)
+        history.append((peer.context(), committed(peer)))
+        net.run(0.005)
+    assert len({saved.fingerprint() for _, saved in history}) <= 41
+    for (written, _), (_, saved) in zip(history, history[5:], strict=False):
+        assert saved.covers(written)
+    net.run(0.02)
+    assert committed(peer) == peer.context()
 
 
 def test_driver_that_never_confirms_gets_all_records_at_once(monkeypatch, request):
