@@ -68,6 +68,11 @@ class Postponement:
         self.shards = 0
         """The bitmap to announce: the declined shards at the latest `update`."""
 
+    @property
+    def is_active(self) -> bool:
+        """Whether any shard is postponed or incoming, so that `update` has to run regularly."""
+        return bool(self._measured)
+
     def _room(self, fill: float) -> float:
         limits = self._store.limits
         return math.inf if limits is None else limits.room(fill)

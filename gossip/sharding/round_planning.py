@@ -79,6 +79,11 @@ class RoundPlanner:
             replicas.unsettled.update(replicas.by_shard, bit_positions(held))
         replicas.unsettled.update(shard_ids)
 
+    @property
+    def awaits_repair(self) -> bool:
+        """Whether a comparison of changed replicas is scheduled."""
+        return bool(self._awaiting_repair)
+
     def has_work(self, now: int) -> bool:
         return bool(self._replicas.unsettled) or self._is_repair_due(now)
 
