@@ -121,6 +121,10 @@ def _encode_columns(
     """Return the dot, key, timestamp and payload columns, sorted by replica and counter."""
     keys = list(entries)
     writes = [write for entry in entries.values() for write in entry]
+    if not writes:
+        return [], [], [], []
+    if len(keys) == len(writes) == 1 and len(keys[0]) <= MAX_PREFIX_BYTES:
+        return _encode_only_write(keys[0], writes[0], indexes)
     if len(keys) != len(writes):
         keys = [key for key, entry in entries.items() for _ in entry]
     replicas = [replica for _, replica, _, _ in writes]
@@ -135,17 +139,25 @@ def _encode_columns(
     return live, pack_keys(keys), pack_stamps(stamps), pack_payloads(payloads)
 
 
+def _encode_only_write(
+    key: bytes, write: Write, indexes: dict[str, int]
+) -> tuple[list[int], list[Any], list[int], list[Any]]:
+    """Return the columns for a single write, as most pushes have."""
+    stamp, replica, counter, payload = write
+    live = [indexes.setdefault(replica, len(indexes)), counter, 0]
+    stamps = [stamp] if stamp else []
+    return live, [key, *NO_SUFFIX], stamps, pack_payloads([payload])
+
+
 def _is_sorted_single_replica(replicas: Sequence[str], counters: list[int]) -> bool:
     """Return whether the dots are sorted and from one replica, which is the common case."""
-    is_single = not replicas or replicas.count(replicas[0]) == len(replicas)
+    is_single = replicas.count(replicas[0]) == len(replicas)
     return is_single and counters == sorted(counters)
 
 
 def _encode_live_dots(
     replicas: Sequence[str], counters: Sequence[int], indexes: dict[str, int]
 ) -> list[int]:
-    if not replicas:
-        return []
     if replicas[0] is replicas[-1] and counters[-1] - counters[0] == len(counters) - 1:
         return [indexes.setdefault(replicas[0], len(indexes)), counters[0], len(counters) - 1]
     replica_indexes = (indexes.setdefault(replica, len(indexes)) for replica in replicas)
@@ -229,21 +241,22 @@ def decode(
     kind, replicas, complete, known, live, keys, stamps, payloads, key_contexts, *rest = body
     if type(kind) is not int or kind not in types:
         raise CrdtError("cannot decode the data: it contains a different CRDT type")
-    require(type(replicas) is list and all(type(name) is str and name for name in replicas))
-    require(len(dict.fromkeys(replicas)) == len(replicas) and type(complete) is bool)
+    require(type(replicas) is list and set(map(type, replicas)) <= {str} and "" not in replicas)
+    require(len(set(replicas)) == len(replicas) and type(complete) is bool)
     schema = types[kind]
     seen = CausalContext(_decode_spans(known, replicas), baseline if start > 1 else NO_BASELINE)
     live_spans = _decode_spans(live, replicas)
     entries = _decode_entries(live_spans, keys, stamps, payloads, schema)
-    by_key = _decode_key_contexts(key_contexts, replicas, schema)
+    by_key = {} if key_contexts == [] else _decode_key_contexts(key_contexts, replicas, schema)
     # The sender must have seen every write it sends, either globally or for that key.
     if not all(starmap(seen.holds, live_spans)):
         for key, entry in entries.items():
             require(is_seen(entry, seen, by_key.get(key, NO_KEY_CONTEXT).beyond))
     # The receiver copies `known` for each key that has dots beyond it, except in a full state.
-    keys_ahead = sum(1 for key_context in by_key.values() if key_context.beyond)
-    require(complete or keys_ahead * (len(known) // 3) <= MAX_EXTRA_CONTEXT_SPANS)
-    batches = [span for flat in rest for span in _decode_batches(flat, replicas)]
+    if by_key and not complete:
+        keys_ahead = sum(1 for key_context in by_key.values() if key_context.beyond)
+        require(keys_ahead * (len(known) // 3) <= MAX_EXTRA_CONTEXT_SPANS)
+    batches = _decode_batches(rest[0], replicas) if rest else []
     return kind, Fragment(entries, seen, by_key, complete, batches)
 
 
@@ -282,6 +295,8 @@ def _decode_entries(
     live: Sequence[Span], keys: Any, stamps: Any, payloads: Any, schema: Kind
 ) -> dict[bytes, Entry]:
     """Decode the live writes and group them by key, with the greatest write of each key first."""
+    if len(live) == 1 and type(keys) is list and keys[1:] == NO_SUFFIX:
+        return _decode_only_write(live[0], keys[0], stamps, payloads, schema)
     keys = unpack_keys(keys)
     count = len(keys)
     require(sum(high - low + 1 for _, low, high in live) == count)
@@ -297,6 +312,17 @@ def _decode_entries(
     writes = list(zip(stamps, replicas, counters, payloads, strict=True))
     entries: dict[bytes, Entry] = dict(zip(keys, zip(writes), strict=True))
     return entries if len(entries) == count else _group_by_key(keys, writes)
+
+
+def _decode_only_write(
+    dot: Span, key: Any, stamps: Any, payloads: Any, schema: Kind
+) -> dict[bytes, Entry]:
+    """Decode columns with a single write, as most pushes have."""
+    replica, counter, high = dot
+    require(counter == high and type(key) is bytes and len(key) <= MAX_PREFIX_BYTES)
+    stamps = unpack_stamps(stamps, 1)
+    (payload,) = schema.check_columns((key,), stamps, unpack_payloads(payloads, 1))
+    return {key: ((stamps[0], replica, counter, payload),)}
 
 
 def _group_by_key(keys: Sequence[bytes], writes: Sequence[Write]) -> dict[bytes, Entry]:
@@ -328,6 +354,9 @@ def _decode_key_contexts(
 MAX_PREFIX_BYTES = 128
 """Maximum length of the common key prefix. This bounds how much the keys grow when decoded."""
 
+NO_SUFFIX = [[0], b""]
+"""The end of a key column whose prefix is its only key."""
+
 StrOrBytes = Any
 
 
@@ -344,8 +373,9 @@ def require(condition: bool) -> None:
 
 def require_ints(numbers: Any) -> list[int]:
     """Return `numbers` if it is a list of ints (not bools), and raise `CrdtError` otherwise."""
-    require(type(numbers) is list and set(map(type, numbers)) <= {int})
-    return numbers  # type: ignore[no-any-return]
+    if type(numbers) is list and set(map(type, numbers)) <= {int}:
+        return numbers
+    raise malformed()
 
 
 # Concatenated strings.
@@ -359,6 +389,8 @@ def _pack_lengths(strings: Sequence[StrOrBytes]) -> Any:
 
 def _unpack_lengths(lengths: Any, blob: StrOrBytes) -> list[StrOrBytes]:
     if type(lengths) is int:
+        if 0 < lengths == len(blob):
+            return [blob]
         require(lengths > 0 and len(blob) % lengths == 0)
         return [blob[offset : offset + lengths] for offset in range(0, len(blob), lengths)]
     require_ints(lengths)

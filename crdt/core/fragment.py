@@ -173,12 +173,19 @@ def append_span(spans: list[Span], span: Span) -> None:
         spans.append(span)
 
 
-def add_spans(spans_by_key: dict[bytes, list[Span]], key: bytes, spans: list[Span]) -> None:
-    """Add `spans` to the spans stored under `key`. This is idempotent."""
+def add_spans(spans_by_key: dict[bytes, Sequence[Span]], key: bytes, spans: Sequence[Span]) -> None:
+    """Add `spans` to the spans stored under `key`. This is idempotent.
+
+    The first spans of a key are stored as a tuple, which the garbage collector stops tracking. With
+    a list for each key, an import would trigger full collections at a constant rate, and each of
+    them visits all entries.
+    """
     existing = spans_by_key.get(key)
     if not existing:
-        spans_by_key[key] = [*spans]
+        spans_by_key[key] = tuple(spans)
         return
+    if not isinstance(existing, list):
+        existing = spans_by_key[key] = list(existing)
     last_replica, last_low, _ = existing[-1]
     match spans:
         case []:

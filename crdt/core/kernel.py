@@ -51,6 +51,8 @@ from .expiry import ExpiryIndex
 from .fragment import (
     EMPTY_CONTEXT,
     NO_KEY_CONTEXT,
+    PAYLOAD,
+    TOMBSTONE_TYPES,
     BaseContext,
     Entry,
     Fragment,
@@ -133,7 +135,7 @@ class Change:
         """The keys that have no live writes after the change."""
         self.removals: dict[bytes, Entry] = {}
         """Store only: the removals to retain next to the live writes."""
-        self.new_dots: dict[bytes, list[Span]] = {}
+        self.new_dots: dict[bytes, Sequence[Span]] = {}
         """Store only: the changed keys, each with its new dots."""
 
 
@@ -314,7 +316,7 @@ class Kernel:
         change.is_local = True
         change.base = base
         change.leaves[key] = entry
-        change.new_dots[key] = [(self.replica, counter, counter)]
+        change.new_dots[key] = ((self.replica, counter, counter),)
         return change
 
     def _commit(self, change: Change) -> None:
@@ -523,7 +525,12 @@ class Kernel:
     def is_visible(self, key: bytes) -> bool:
         """Return whether the leaf at `key` is visible to readers."""
         entry = self.entries.get(key)
-        return entry is not None and self.schema.leaf_type(key).is_visible(entry)
+        if entry is None:
+            return False
+        # Looking up the leaf's type is slow, and a plain value is visible in every type.
+        if not isinstance(entry[0][PAYLOAD], TOMBSTONE_TYPES):
+            return True
+        return self.schema.leaf_type(key).is_visible(entry)
 
     def schedule_expiry(self, key: bytes, expires_at: int) -> None:
         """Announce the expiry time of the next write to `key`. Harmless if no write follows."""

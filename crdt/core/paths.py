@@ -48,6 +48,12 @@ def section(prefix: bytes, name: str | bytes, kind: Kind) -> bytes:
     return path
 
 
+def first_section(path: bytes) -> bytes:
+    """Return the section of the first step of `path`, without validating the step."""
+    # The terminator of the name is 00 01, and the type byte follows it.
+    return path[: path.find(b"\0\1") + 3]
+
+
 def walk(path: bytes, types: Mapping[int, Kind]) -> Iterator[Step]:
     """Yield the steps of `path`, whose first step must have a type in `types`.
 

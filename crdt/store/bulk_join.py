@@ -1,7 +1,7 @@
-"""The fast path of a store's merge, for messages with many ordinary writes.
+"""The fast path of a store's merge, for ordinary writes.
 
 The general merge compares the writes and the contexts of each key, and adds one dot at a time to
-the causal context. Most leaves of a large message are simple cases: the leaf is a single write that
+the causal context. Most leaves of a message are simple cases: the leaf is a single write that
 the store has not seen, and the key has at most one local write, which the sender has seen. Such a
 leaf just replaces the local leaf, and a run of consecutive dots enters the context in one step.
 """
@@ -18,16 +18,11 @@ from coterie.crdt.core.fragment import (
 from coterie.crdt.core.kernel import Kernel
 from coterie.crdt.core.values import REMOVED
 
-MIN_BULK_JOIN_LEAVES = 4
-"""A message with fewer leaves gains nothing from the fast path."""
-
 
 def join_simple_leaves(
     draft: Kernel, removals: Mapping[bytes, Entry], fragment: Fragment
 ) -> Fragment:
     """Add the simple leaves of `fragment` to the plan of `draft`, and return the other leaves."""
-    if len(fragment.entries) < MIN_BULK_JOIN_LEAVES:
-        return fragment
     known, key_contexts, plan = fragment.known, fragment.key_contexts, draft._plan
     entries, extra_contexts = draft.entries, draft.extra_contexts
     remaining: dict[bytes, Entry] = {}
@@ -54,7 +49,7 @@ def join_simple_leaves(
             remaining[key] = entry
         else:
             plan.leaves[key] = entry
-            plan.new_dots[key] = [(replica, counter, counter)]
+            plan.new_dots[key] = ((replica, counter, counter),)
             last = counter
     if first <= last:
         draft.context.add_span(writer, first, last)

@@ -20,7 +20,7 @@ from coterie.crdt.core.fragment import (
     Payload,
 )
 from coterie.crdt.core.keys import decode_key, encode_component, encode_key, escape, split
-from coterie.crdt.core.paths import check, leaf_type, walk
+from coterie.crdt.core.paths import check, first_section, leaf_type, walk
 from coterie.crdt.core.schema import TYPES, Kind, Schema
 from coterie.crdt.core.values import REMOVED, pack, unpack
 from coterie.crdt.types.pncounter import PNCounter
@@ -60,8 +60,11 @@ class StoreSchema(Schema):
     @lru_cache(VALID_KEY_CACHE_SIZE)
     def check_key(key: bytes) -> Kind:
         """Validate an untrusted key and return its leaf's type. Raises `CrdtError` if malformed."""
-        parse_key(key)
-        return check(key, TYPES)
+        # The keys of a value share its section, which therefore stays in the cache of `parse_key`.
+        _, kind, section = parse_key(first_section(key))
+        if kind.INSIDE:
+            return check(key, TYPES)
+        return kind.check_key(key[len(section) :])
 
     @classmethod
     def check_columns(
@@ -72,6 +75,10 @@ class StoreSchema(Schema):
         Consecutive writes to the same value are validated in bulk. Raises `CrdtError` if a key,
         timestamp or payload is malformed.
         """
+        if len(keys) == 1 and payloads[0] is not REMOVED:
+            leaf = cls.check_key(keys[0])
+            leaf.check_stamp(stamps[0])
+            return [leaf.check_payload(payloads[0])]
         normalized: list[Payload] = []
         while (start := len(normalized)) < len(keys):
             end = start + 1
@@ -136,6 +143,8 @@ def decode_fragment(data: bytes, baseline: Baseline = NO_BASELINE) -> Fragment:
     Raises `CrdtError` if the message is malformed.
     """
     _, fragment = decode(data, {STORE: StoreSchema}, baseline)
+    if not fragment.key_contexts:
+        return fragment
     covered = (span for spans, _ in fragment.key_contexts.values() for span in spans)
     if sum(high - low + 1 for _, low, high in covered) > MAX_FRAGMENT_DOTS:
         raise CrdtError(f"message covers too many dots: the limit is {MAX_FRAGMENT_DOTS}")

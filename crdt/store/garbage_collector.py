@@ -33,7 +33,6 @@ from coterie.crdt.core.fragment import (
     TOMBSTONE_TYPES,
     Entry,
     Write,
-    add_spans,
     dot_of,
     dots,
 )
@@ -284,4 +283,4 @@ class GarbageCollector:
         """Record that `key` has lost `writes`, so that it is hashed and saved again."""
         self._short_contexts.on_collected(key, map(dot_of, writes))
         self._hashes.changed[key] = None
-        add_spans(self._queues.unsaved, key, [])
+        self._queues.unsaved[key] = None

@@ -6,7 +6,7 @@ consumer, which empties it later. A dict whose values are None is an ordered set
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 
 from coterie.crdt.core.context import Span
 from coterie.crdt.core.fragment import (
@@ -26,12 +26,12 @@ class WorkQueues:
     """The queues of one store. Adding a key twice is harmless, so a change can be repeated."""
 
     def __init__(self) -> None:
-        self.unsent: dict[bytes, list[Span]] = {}
+        self.unsent: dict[bytes, Sequence[Span]] = {}
         """For the next push: the dots of the latest local updates, by key."""
         self.has_unsent_internal = False
         """Whether `unsent` has a key of the node's own values, which makes the push urgent."""
-        self.unsaved: dict[bytes, list[Span]] = {}
-        """For the next commit: the keys whose disk records are out of date, with their new dots."""
+        self.unsaved: dict[bytes, None] = {}
+        """For the next commit: the keys whose disk records are out of date."""
         self.newly_expired: dict[bytes, None] = {}
         """For the expiry of entries: the keys with expired writes that can soon be dropped."""
         self.unlogged_keys: dict[bytes, None] = {}
@@ -57,12 +57,8 @@ class WorkQueues:
             if key.startswith(INTERNAL_KEY_PREFIX):
                 self.changed_internal_keys[key] = None
                 self.has_unsent_internal |= change.is_local
-            if not spans:
-                # Sharing the empty list is safe, because it is replaced and never mutated.
-                self.unsaved.setdefault(key, spans)
-                continue
-            add_spans(self.unsaved, key, spans)
-            if change.is_local:
+            self.unsaved[key] = None
+            if change.is_local and spans:
                 add_spans(self.unsent, key, spans)
         if not change.is_local:
             self.add_merged(change.leaves)
@@ -94,7 +90,7 @@ class WorkQueues:
         if key.startswith(INTERNAL_KEY_PREFIX):
             self.changed_internal_keys[key] = None
 
-    def take_unsent(self) -> dict[bytes, list[Span]]:
+    def take_unsent(self) -> dict[bytes, Sequence[Span]]:
         """Empty `unsent`, and return its content."""
         unsent, self.unsent = self.unsent, {}
         self.has_unsent_internal = False

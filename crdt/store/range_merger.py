@@ -151,7 +151,7 @@ class RangeMerger:
             )
             self.unsaved_ranges.append(fragment)
             # Mark all keys as changed, as `_record_dots(key, [])` does for one key.
-            draft._plan.new_dots = dict.fromkeys(fragment.entries, [])  # noqa: RUF024  # never mutated
+            draft._plan.new_dots = dict.fromkeys(fragment.entries, ())
         else:
             self._join_keys(draft, local_keys, fragment, progress.known)
         draft._plan.range_sync = progress

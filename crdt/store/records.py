@@ -56,8 +56,8 @@ MAX_SHARED_CONTEXTS = 4096
 """Limits those records, which accumulate if a gap in the store's context never closes."""
 
 MAX_SAVED_OVERWRITES = 2048
-"""If more of the updates in a commit have already been overwritten, it saves no log entries. Each
-would need a record, so a slow commit would make the next commit larger and slower still.
+"""Maximum number of log records on the disk. Each overwritten update needs a record, which is
+inserted and soon deleted, so the log of a busy writer would cost more than its data.
 """
 
 MAX_EXTRA_UNSAVED_KEYS = 10_000
@@ -161,7 +161,7 @@ class StoreRecords:
         self.has_truncated = True
 
     def coalesce(self) -> None:
-        """Reduce the unsaved changes to one for each key that is in the store or on the disk.
+        """Reduce the unsaved keys to those that are in the store or on the disk.
 
         While the disk is stalled, a job that creates and deletes keys would let the unsaved keys
         grow without limit. Once they are many, this method notes which keys may have a record.
@@ -178,9 +178,7 @@ class StoreRecords:
             keys = filterfalse(gone.__contains__, keys)
         elif len(store.queues.unsaved) > len(store.entries) + MAX_EXTRA_UNSAVED_KEYS:
             self._possibly_saved = set(keys).union(*tables)
-        # `unsaved` maps each changed key to its new dots. Keep only the keys, because the records
-        # of the dots are built from the log.
-        store.queues.unsaved = {key: [] for key in keys}
+        store.queues.unsaved = dict.fromkeys(keys)
         self._to_delete = [*CausalContext(self._to_delete).spans()]
 
     def take(self, prefix: bytes) -> list[Record]:
@@ -205,7 +203,8 @@ class StoreRecords:
 
     def _build(self, prefix: bytes) -> list[Record]:
         store = self._store
-        if store.extra_contexts:
+        # The context does not cover the adopted ranges before their range sync has ended.
+        if store.extra_contexts and store.range_merger.newcomer_keys is None:
             # Otherwise a leaf is saved with its extra context now, and again without it later.
             store.prune([*filter(store.extra_contexts.__contains__, store.queues.unsaved)])
             self._share_extra_contexts()
@@ -232,14 +231,16 @@ class StoreRecords:
         """Save the new dots as evicted if too many of them would need log records.
 
         A leaf record implies the log entry of its own write, so mainly overwritten updates need log
-        records. Their number is estimated as the new dots minus the changed keys. The log in memory
-        keeps the omitted dots, so they are missing only after a restart.
+        records. The number of new records is estimated as the new dots minus the changed keys. The
+        log in memory keeps the omitted dots, so they are missing only after a restart.
         """
         store = self._store
         if sum(map(len, store.log.values())) <= MAX_SAVED_OVERWRITES:
             return
         new_dots = self._log.new_dots(store.context, store.update_log.truncated)
-        if new_dots.count_dots() > len(store.queues.unsaved) + MAX_SAVED_OVERWRITES:
+        overwrites = new_dots.count_dots() - len(store.queues.unsaved) + self._log.count_records()
+        # A member that lacks any omitted dot needs a range sync, so later entries are useless.
+        if self._omitted or overwrites > MAX_SAVED_OVERWRITES:
             self.has_truncated = True
             self._omitted = union(self._omitted, new_dots)
             # A batch record needs its log entries, so keep only the deletions.
@@ -371,7 +372,7 @@ class StoreRecords:
             store.range_merger.progress = RangeSyncProgress()
         store.log.update(saved.log)
         self._log.load(saved)
-        store.queues.unsaved.update(saved.repaired)
+        store.queues.unsaved.update(dict.fromkeys(saved.repaired))
         store._commit_draft(draft)
         # Applying the plan flagged the truncated dots as changed, but they came from the disk.
         self.has_truncated = False

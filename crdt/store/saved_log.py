@@ -75,6 +75,11 @@ class SavedLog:
                 self._add_record(*dot_of(write), key)
                 del self._implying_writes[key]
 
+    def count_records(self) -> int:
+        """Return the number of entries that have a record of their own."""
+        entry_count = sum(map(len, self._entries.values()))
+        return entry_count - len(self._implying_writes)
+
     def record_all(self) -> None:
         """Add a record for every implied entry."""
         self.record_replaced([*self._implying_writes], {})

@@ -105,7 +105,7 @@ class SavedState:
 
     def add_leaves(self, keys: list[bytes], records: list[bytes]) -> None:
         """Add the leaves stored in untrusted `records`."""
-        is_compact = [*map(COMPACT_LEAF_TAG.__eq__, map(itemgetter(slice(1)), records))]
+        is_compact = [record[:1] == COMPACT_LEAF_TAG for record in records]
         if not all(is_compact):
             encoded_fragments = compress(zip(keys, records, strict=True), map(not_, is_compact))
             self._add_fragment_records(dict(encoded_fragments))

@@ -40,7 +40,7 @@ from coterie.crdt.core.clock import MAX_TIMESTAMP, HybridClock
 from coterie.crdt.core.codec import baseline_of, encode
 from coterie.crdt.core.context import NO_BASELINE, Baseline, CausalContext, Span
 from coterie.crdt.core.errors import CrdtError
-from coterie.crdt.core.fragment import EMPTY_CONTEXT, Fragment, add_spans
+from coterie.crdt.core.fragment import EMPTY_CONTEXT, Fragment
 from coterie.crdt.core.kernel import Change
 from coterie.crdt.core.keys import after_prefix, decode_key, encode_component, encode_key, escape
 from coterie.crdt.core.lanes import LaneWriter
@@ -629,5 +629,5 @@ class Store(TrackingKernel):
         """Forget the dots that were seen for `key` alone, because `context` has caught up."""
         # The key's record may include these dots, so queue the key to be saved again.
         if not is_saved_without_context(self, key):
-            add_spans(self.queues.unsaved, key, [])
+            self.queues.unsaved[key] = None
         super()._drop_extra(key)

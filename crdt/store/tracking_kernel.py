@@ -43,7 +43,6 @@ from coterie.crdt.core.fragment import (
     NewWrite,
     Payload,
     add_spans,
-    append_span,
     dots,
     possible_tombstones,
 )
@@ -212,9 +211,9 @@ class TrackingKernel(Kernel):
         """
         replica, first, new_dots = self.replica, change.first_counter, change.new_dots
         for counter, key in enumerate(change.leaves, first):
-            new_dots[key] = [(replica, counter, counter)]
+            new_dots[key] = ((replica, counter, counter),)
         for counter, key in enumerate(removed_keys, first + len(new_dots)):
-            new_dots[key] = [(replica, counter, counter)]
+            new_dots[key] = ((replica, counter, counter),)
             change.removals[key] = ((0, replica, counter, REMOVED),)
         for key in new_dots:
             if key in self.entries or key in self.removals:
@@ -373,11 +372,11 @@ class TrackingKernel(Kernel):
             if key in self.expiries.deadlines:
                 self.expiries.on_write(key, payload)
             log[counter] = key
-            for queue in (queues.unsaved, queues.unsent):
-                if spans := queue.get(key):
-                    append_span(spans, span)
-                else:
-                    queue[key] = [span]
+            queues.unsaved[key] = None
+            if key in queues.unsent:
+                add_spans(queues.unsent, key, (span,))
+            else:
+                queues.unsent[key] = (span,)
             self.hashes.changed[key] = None
             if key.startswith(INTERNAL_KEY_PREFIX):
                 queues.changed_internal_keys[key] = None

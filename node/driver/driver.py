@@ -261,11 +261,10 @@ class Driver:
         full of responses. The returned time is read right after the last drain and must not be
         refreshed: anything that arrives later must not count as overdue.
         """
-        now = clock()
+        started_at = now = clock()
         # A leaving member no longer detects failures, and a flood must not delay its exit.
         max_drains = 1 if self.peer.phase == "leaving" else MAX_CONSECUTIVE_DRAINS
         for attempt in range(max_drains):
-            started_at = clock()
             # Merge only once, so that a long backlog does not delay the timers.
             is_empty = self.drain(merges=attempt == 0)
             now = clock()
@@ -274,6 +273,7 @@ class Driver:
             # Do not yield to a busy writer: the socket would fill again, and starve the timers.
             if not is_empty and not self.peer.pacer.has_many_writes:
                 await trio.lowlevel.checkpoint()
+            started_at = clock()
         return now
 
     def drain(self, *, merges: bool = True) -> bool:
@@ -326,7 +326,10 @@ class Driver:
         # A queued error can make the socket readable without making `recvfrom` fail.
         if not has_received:
             self._read_error_queue()
-        self.perform()
+        # After a push, there is nothing to perform until its data has been merged.
+        awaits_merge = has_received and self.peer.has_backlog
+        if not awaits_merge or self.has_effects:
+            self.perform()
         return is_empty
 
     def _on_join_response(self, datagram: bytes, source: Address) -> None:
@@ -370,7 +373,8 @@ class Driver:
         # Each ICMP "port unreachable" error quotes the datagram that was refused.
         for quoted in refused:
             self.peer.report_port_unreachable(quoted, clock())
-        self.undelivered.update(undelivered_by_error)
+        if undelivered_by_error:
+            self.undelivered.update(undelivered_by_error)
 
     # Effects.
 
@@ -380,9 +384,10 @@ class Driver:
         effects = self._effects
         while True:
             # A send can surface an error about an earlier datagram, which causes new effects.
-            effects.extend(self.peer.effects())
             if not effects:
-                break
+                effects += self.peer.effects()
+                if not effects:
+                    break
             effect = effects[0]
             if isinstance(effect, Persist) and self.disk is not None:
                 # Save before dequeuing, so that an error cannot lose the records.
@@ -403,10 +408,10 @@ class Driver:
                 extra=log_event("address.changed", "address", "former"),
             )
             self._logged_address = self.peer.address
-        if self.peer.next_wake != self._peer_deadline:
+        if (next_wake := self.peer.next_wake) != self._peer_deadline:
             # Move the deadline instead of waking the timer task. Most timers are reset long before
             # they fire, so an idle node would otherwise wake up for nothing.
-            self._peer_deadline = self.peer.next_wake
+            self._peer_deadline = next_wake
             self._sleep.deadline = min(
                 to_trio_deadline(self._peer_deadline), self.flushes.delayed_until
             )

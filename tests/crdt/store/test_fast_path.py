@@ -6,7 +6,7 @@ from unittest.mock import Mock
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.crdt import CausalContext, HybridClock, LWWMap, ORSet, PNCounter, Store
+from coterie.crdt import HybridClock, LWWMap, ORSet, PNCounter, Store
 from coterie.crdt.core.errors import OverLimit, StoreFull
 from coterie.crdt.core.paths import section
 from coterie.crdt.store.formats import INTERNAL
@@ -97,9 +97,7 @@ def effects(store_class, steps):
             yield getattr(replicas, operation)(key, ttl)
         except (OverLimit, StoreFull) as error:
             yield repr(error)
-        # The order of the spans of different replicas has no meaning.
-        unsaved = {key: CausalContext(spans) for key, spans in store.queues.unsaved.items()}
-        yield vars(store.queues) | {"unsaved": unsaved}
+        yield vars(store.queues)
         yield store.entries, store.context, store.log, store.version
         yield expiries.deadlines, expiries.hidden, expiries._irregular, expiries._queue._chunks
         yield replicas.calls

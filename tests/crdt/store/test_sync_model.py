@@ -141,9 +141,13 @@ def test_model_needs_each_rule_of_short_contexts(monkeypatch, owner, name, short
 @at_least(36)
 @given(st.lists(steps_with_truncation, min_size=30, max_size=90))
 def test_bulk_join_has_the_effect_of_the_general_join(history: list[Step]) -> None:
-    def final_states(min_leaves):
-        with patch("coterie.crdt.store.bulk_join.MIN_BULK_JOIN_LEAVES", min_leaves):
-            stores = Cluster().run(history).stores
+    def final_states():
+        stores = Cluster().run(history).stores
         return [(store.state(), store.removals, store.log) for store in stores]
 
-    assert final_states(1) == final_states(1000)
+    def join_nothing(draft, removals, fragment):
+        return fragment
+
+    with patch("coterie.crdt.store.tracking_kernel.join_simple_leaves", join_nothing):
+        expected = final_states()
+    assert final_states() == expected

@@ -464,6 +464,6 @@ async def test_stalled_disk_is_logged_once_and_queues_no_records(tmp_path, monke
                     await node.sync(acks=1, timeout=0.001)
             await eventually(lambda: "a commit has been running" in caplog.text)
             assert caplog.text.count("a commit has been running") == 1
-            assert len(disk._pending) + sum(map(len, store.queues.unsaved.values())) < 10
+            assert len(disk._pending) + len(store.queues.unsaved) < 10
     async with Node(config("a", data_dir=tmp_path)) as node:
         assert dict(node.map("m").items()) == {"0": 198, "1": 199}
