@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import os
 import re
-import secrets
 import signal
 import subprocess
 import sys
@@ -27,6 +26,7 @@ from typing import NamedTuple
 from coterie.agent.client import Client
 from coterie.cli.demo.cluster import spawn_agent
 from coterie.gossip import Address
+from coterie.node.configuration.key_derivation import new_secret
 
 WAIT_TIMEOUT_SECONDS = 60.0
 
@@ -136,7 +136,7 @@ class Agents(ExitStack):
         self._command = command
         self._directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="coterie-")))
         self._started_count = 0
-        self.secret = secrets.token_hex(32)
+        self.secret = new_secret()
         (self._directory / "secret").touch(mode=0o600)
         (self._directory / "secret").write_text(self.secret, "ascii")
         self.running: list[Agent] = []

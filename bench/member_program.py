@@ -6,7 +6,6 @@ The log is in the format that `agents.AgentLog` parses. Memory and startup time 
 this module imports only what an application with an embedded node would import.
 """
 
-import asyncio
 import base64
 import os
 import socket
@@ -22,6 +21,8 @@ def main(product: str, *argv: str) -> None:
     if product == "coterie":
         run_coterie(name, bind, join, secret)
     elif product == "kinship":
+        import asyncio
+
         asyncio.run(run_kinship(name, resolve_port(bind), join, secret))
     else:
         run_serf(name, resolve_port(bind), join, secret)
@@ -68,7 +69,7 @@ async def run_kinship(name: str, bind: str, join: str, secret: str) -> None:
     import kinship  # type: ignore[import-not-found,unused-ignore]
 
     names = {"MemberSuspect": "MemberSuspected", "MemberDead": "MemberFailed"}
-    keys, seeds = [bytes.fromhex(secret)], [join] if join else []
+    keys, seeds = [base64.b64decode(secret)], [join] if join else []
     settings = {"name": name, "bind": bind, "keys": keys, "cluster": "bench", "seeds": seeds}
     cluster = kinship.Cluster(kinship.Config.lan(**settings))
     await cluster.start()
@@ -88,8 +89,7 @@ def run_serf(name: str, bind: str, join: str, secret: str) -> None:
     read_end, write_end = os.pipe()
     if os.fork():
         os.dup2(write_end, 1)
-        key = base64.b64encode(bytes.fromhex(secret)).decode()
-        argv = ["serf", "agent", f"-node={name}", f"-bind={bind}", f"-encrypt={key}"]
+        argv = ["serf", "agent", f"-node={name}", f"-bind={bind}", f"-encrypt={secret}"]
         argv += [f"-rpc-addr={resolve_port('127.0.0.1:0')}", *([f"-join={join}"] if join else [])]
         os.execvp("serf", argv)  # noqa: S606, S607
     os.close(write_end)

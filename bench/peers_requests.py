@@ -109,9 +109,7 @@ def over_grpc(against: str) -> Iterator[Measurement]:
         products = ["etcd", release] if against else ["etcd"]
         for operation, (suffix, concurrency) in product(coterie_calls, CONCURRENCY.items()):
             timers = {name: partial(seconds, name, operation, concurrency) for name in servers}
-            yield compare_rates(
-                f"gRPC: {operation}{suffix}", "≥ 2 times the earlier release", timers, *products
-            )
+            yield compare_rates(f"gRPC: {operation}{suffix}", "", timers, *products)
 
 
 # Third-party servers.

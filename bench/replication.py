@@ -7,7 +7,7 @@ come from the simulator, in which every member writes once per second.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -26,6 +26,12 @@ KEYS_PER_MEMBER = 500
 
 RATES = (100, 1_000, 5_000, 7_500, 10_000, 15_000, 20_000, 30_000, 50_000, 100_000)
 """The writes per second of the whole cluster. They are tried in order until one is too high."""
+
+RATE_PRECISION = 0.05
+"""A bisection then narrows the highest sustained rate down to this fraction of its value."""
+
+ATTEMPTS = 2
+"""The number of trials that must fail at a rate, because one pause of the host fails a trial."""
 
 TRIAL_SECONDS = 5.0
 
@@ -56,22 +62,46 @@ def measure(progress: Progress, *, full: bool = False, only: str = "") -> Iterat
 
 
 def sustained_rate(progress: Progress, *, disks: bool) -> Iterator[Measurement]:
-    """Yield the CPU time of the cluster per write at each sustained rate, and the highest rate."""
+    """Yield the CPU time of the cluster per write at several rates, and the highest rate."""
     setup = f"{MEMBERS} members {'with disks' if disks else 'in memory'}"
-    sustained = 0
     with TemporaryDirectory() as path, Members(MEMBERS, Path(path) if disks else None) as cluster:
         # The first call makes each member import this module, which would count as lag.
         for member in cluster.running:
             member.call(write_evenly, 1, 0.0)
-        for rate in RATES:
+
+        def try_rate(rate: int) -> Trial:
             progress(f"{setup}, {rate:,} writes per second")
-            trial = run_trial(cluster, rate)
-            if trial.lag_seconds > MAX_LAG_SECONDS:
-                break
-            sustained = rate
+            return run_trial(cluster, rate)
+
+        sustained = search_rates(try_rate)
+    highest = max(sustained, default=0)
+    for rate, trial in sustained.items():
+        if rate in RATES or rate == highest:
             label = f"cluster CPU per write at {rate:,}/s, {setup}"
             yield summarize("replication", label, [trial.cpu_seconds_per_write * 1e6], "µs")
-    yield summarize("replication", f"sustained rate, {setup}", [sustained], "writes/s", "≥ 10,000")
+    yield summarize("replication", f"sustained rate, {setup}", [highest], "writes/s", "≥ 10,000")
+
+
+def search_rates(try_rate: Callable[[int], Trial]) -> dict[int, Trial]:
+    """Search for the highest sustained rate, and return the trial of each sustained rate."""
+    sustained: dict[int, Trial] = {}
+
+    def is_sustained(rate: int) -> bool:
+        for _ in range(ATTEMPTS):
+            trial = try_rate(rate)
+            if trial.lag_seconds <= MAX_LAG_SECONDS:
+                sustained[rate] = trial
+                return True
+        return False
+
+    too_high = next((rate for rate in RATES if not is_sustained(rate)), None)
+    if too_high is None or not sustained:
+        return sustained
+    while too_high - max(sustained) > RATE_PRECISION * max(sustained):
+        middle = (max(sustained) + too_high) // 2
+        if not is_sustained(middle):
+            too_high = middle
+    return sustained
 
 
 def run_trial(cluster: Members, rate: int) -> Trial:

@@ -54,6 +54,16 @@ def test_embedded_nodes_are_measured_at_startup_and_idle(small):
     assert 10 < memory.value < 100
 
 
+@pytest.mark.long
+@pytest.mark.needs("redis-server")
+def test_startup_and_idle_cost_are_compared_with_redis(small, monkeypatch):
+    monkeypatch.setattr(peers, "RUNS", 1)
+    for measurement in *peers.startup(), *peers.idle():
+        redis = measurement.comparisons[-1]
+        assert redis.product == "redis"
+        assert 0 < redis.value < 60
+
+
 @pytest.mark.parametrize(
     "product",
     [
@@ -78,7 +88,7 @@ def test_unmeasurable_release_has_empty_column():
         return 2.0
 
     python = "/releases/0.1.0/.venv/bin/python"
-    measurement = peers.compare_with_release("w", "s", "", python, measured)
+    measurement = peers.compare_with_release("w", "s", python, measured)
     assert measurement.value == 2.0
     assert [(beside.product, beside.value) for beside in measurement.comparisons] == [
         ("0.1.0", None)
