@@ -62,7 +62,8 @@ async def wait_for_socket(descriptor: int, timeout: float, *, is_sending: bool =
         return
     import asyncio
 
-    loop, event = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    event = asyncio.Event()
     (loop.add_writer if is_sending else loop.add_reader)(descriptor, event.set)
     timer = loop.call_later(timeout, event.set)
     try:

@@ -152,7 +152,8 @@ class AsyncCoterieStorage(aio.Storage, aio.SlidingWindowCounterSupport):
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Count `amount` hits, whether admitted or not, and return the total across all workers."""
-        limit, hits = self._limits.remember(key, expiry), _hit_count(amount)
+        limit = self._limits.remember(key, expiry)
+        hits = _hit_count(amount)
         return int(await run_async("limits.count", key, *limit, hits, may_retry=False))
 
     async def get(self, key: str) -> int:

@@ -32,7 +32,8 @@ def split_message(fields: Sequence[Any]) -> Iterator[Sequence[Any]]:
     if not isinstance(fields[-1], bytes) or len(fields[-1]) <= MAX_UNCHUNKED_BYTES:
         yield fields
         return
-    packed, message_id = pack(fields), token_bytes(8)
+    packed = pack(fields)
+    message_id = token_bytes(8)
     offsets = range(0, len(packed), CHUNK_BYTES)
     for index, start in enumerate(offsets):
         yield "part", message_id, index, len(offsets), packed[start : start + CHUNK_BYTES]

@@ -57,7 +57,8 @@ class Mailboxes:
         with self._lock:
             # Sweep two channels per call, so that abandoned channels are eventually freed.
             for other in list(islice(self._boxes, 2)):
-                self._boxes[other] = old = self._boxes.pop(other)
+                old = self._boxes.pop(other)
+                self._boxes[other] = old
                 self._drop_expired(other, old)
                 self._remove_if_idle(other, old)
             box = self._boxes.setdefault(channel, Mailbox())

@@ -59,7 +59,8 @@ class Positions:
     ) -> tuple[int, int]:
         """Move past an entry. Return by how many numbers, and how many earlier ones are lost."""
         self._awaited.discard(process)
-        position, lost = self._positions.get(process), 0
+        position = self._positions.get(process)
+        lost = 0
         if position is None:
             is_new = epoch > time.time_ns() - NEW_PROCESS_NS
             position = 0 if self.is_resuming and is_new else first_owed - 1

@@ -59,7 +59,8 @@ class _Transport:
 
     def defer(self, function: Callable[..., None], *args: Any) -> Future[None]:
         """Call `function` in a background thread, after all earlier deferred calls."""
-        self._last_deferred = future = self.topic.defer(function, *args)
+        future = self.topic.defer(function, *args)
+        self._last_deferred = future
         return future
 
     def wait_for_deferred(self) -> None:
@@ -196,7 +197,8 @@ class CoterieManager(_CoterieMixin, PubSubManager):
             super().initialize()
 
     def _publish(self, data: Message) -> None:
-        transport, encoded = self._transport, self._encode(data)
+        transport = self._transport
+        encoded = self._encode(data)
 
         def send() -> None:
             # The result of a callback arrives as a message, so this process must be listening.
@@ -245,13 +247,16 @@ class AsyncCoterieManager(_CoterieMixin, AsyncPubSubManager):
         self.initialize()
 
     async def _publish(self, data: Message) -> None:
-        transport, encoded = self._transport, self._encode(data)
+        transport = self._transport
+        encoded = self._encode(data)
         if data.get("callback"):
             await self._subscribe()
         await asyncio.wrap_future(transport.defer(transport.send, encoded))
 
     async def _listen(self) -> AsyncIterator[Message]:
-        transport, loop, arrived = self._transport, asyncio.get_running_loop(), asyncio.Event()
+        transport = self._transport
+        loop = asyncio.get_running_loop()
+        arrived = asyncio.Event()
         transport.on_arrival = lambda: loop.call_soon_threadsafe(arrived.set)
         await self._subscribe()
         while True:

@@ -74,7 +74,8 @@ def crash_case(size: int) -> Case:
 
     def case(trials: int, progress: Progress) -> Iterator[Measurement]:
         results = run_trials(kill_one, trials, progress, size)
-        first, last = [*map(min, results)], [*map(max, results)]
+        first = [*map(min, results)]
+        last = [*map(max, results)]
         yield summarize("cluster", f"crash detection, first of {size} agents", first, "s")
         yield summarize("cluster", f"crash detection, all {size} agents", last, "s", "≤ 2.0")
 
@@ -192,7 +193,8 @@ def cold_start(trials: int, progress: Progress) -> Iterator[Measurement]:
     Starting an agent costs Python about a third of a second of CPU time, so most of the time since
     the first fork passes before the last agent has bound its socket.
     """
-    since_fork, since_bind = [], []
+    since_fork = []
+    since_bind = []
     for trial in range(trials):
         progress(f"starting {COLD_START_AGENTS} agents at once, {trial + 1} of {trials}")
         forked_at, bound_at, converged_at = start_concurrently(COLD_START_AGENTS)

@@ -305,7 +305,8 @@ def prepare_encode(pairs: Pairs, *, adds_key: bool) -> Prepare:
     The map stores entries in write order. Overwriting an entry breaks that order, but adding a
     new entry does not.
     """
-    entries, indexes = filled_map(pairs), count()
+    entries = filled_map(pairs)
+    indexes = count()
 
     def prepare() -> Run:
         key, value = pairs[next(indexes)]

@@ -86,7 +86,8 @@ class Loro:
 
     def increment_each(self, times: int) -> None:
         """Increment a counter `times` times, with one transaction per increment."""
-        increment, commit = self._doc.get_counter("c").increment, self._doc.commit
+        increment = self._doc.get_counter("c").increment
+        commit = self._doc.commit
         for _ in range(times):
             increment(1)
             commit()

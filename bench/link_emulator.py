@@ -89,7 +89,8 @@ class Router:
         """Route `packet`. Drop anything other than IPv4 between known hosts."""
         if len(packet) < IPV4_HEADER_BYTES or packet[0] >> 4 != 4:
             return
-        source, target = self._sites.get(packet[12:16]), self._sites.get(destination(packet))
+        source = self._sites.get(packet[12:16])
+        target = self._sites.get(destination(packet))
         if source is None or target is None:
             return
         if source == target:
@@ -129,7 +130,8 @@ def destination(packet: bytes) -> bytes:
 
 def relay(router: Router, devices: Mapping[bytes, int]) -> None:
     """Relay packets between `devices`, the descriptors by address, until stdin closes."""
-    control, max_lag = sys.stdin.fileno(), 0.0
+    control = sys.stdin.fileno()
+    max_lag = 0.0
     descriptors = [control, *devices.values()]
     while True:
         due = router.next_arrival
@@ -141,7 +143,8 @@ def relay(router: Router, devices: Mapping[bytes, int]) -> None:
                     router.send(packet, time.monotonic())
             elif os.read(control, 1):
                 offered = router.directions[0].offered_bytes
-                udp, tcp = offered[socket.IPPROTO_UDP], offered[socket.IPPROTO_TCP]
+                udp = offered[socket.IPPROTO_UDP]
+                tcp = offered[socket.IPPROTO_TCP]
                 print(json.dumps(Statistics(udp, tcp, max_lag)), flush=True)
             else:
                 return

@@ -98,7 +98,8 @@ def summarize(
 ) -> Measurement:
     """Summarize `samples`, and compare them with the samples of each product in `others`."""
     comparisons = tuple(Comparison.between(name, samples, other) for name, other in others.items())
-    low, high = min(samples), max(samples)
+    low = min(samples)
+    high = max(samples)
     return Measurement(topic, label, median(samples), unit, low, high, comparisons, target)
 
 

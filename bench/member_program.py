@@ -17,7 +17,9 @@ def main(product: str, *argv: str) -> None:
     options = dict(zip(argv[::2], argv[1::2], strict=True))
     with open(options["--secret-file"], encoding="ascii") as file:
         secret = file.read()
-    name, bind, join = options["--name"], options["--bind"], options.get("--join", "")
+    name = options["--name"]
+    bind = options["--bind"]
+    join = options.get("--join", "")
     if product == "coterie":
         run_coterie(name, bind, join, secret)
     elif product == "kinship":
@@ -69,7 +71,8 @@ async def run_kinship(name: str, bind: str, join: str, secret: str) -> None:
     import kinship  # type: ignore[import-not-found,unused-ignore]
 
     names = {"MemberSuspect": "MemberSuspected", "MemberDead": "MemberFailed"}
-    keys, seeds = [base64.b64decode(secret)], [join] if join else []
+    keys = [base64.b64decode(secret)]
+    seeds = [join] if join else []
     settings = {"name": name, "bind": bind, "keys": keys, "cluster": "bench", "seeds": seeds}
     cluster = kinship.Cluster(kinship.Config.lan(**settings))
     await cluster.start()

@@ -25,7 +25,8 @@ Pooled = Mapping[str, Mapping[str, Samples]]
 NO_MATPLOTLIB = "cannot draw plots: matplotlib is not installed (pip install matplotlib)"
 
 CRASH_CASES = ("process crash", "host failure")
-STARVATION, PAUSE_TOLERANCE = "CPU starvation", "pause tolerance"
+STARVATION = "CPU starvation"
+PAUSE_TOLERANCE = "pause tolerance"
 
 LINE_STYLES = tuple(
     zip(
@@ -55,7 +56,8 @@ STYLE = {
 
 def draw(pooled: Pooled, directory: Path) -> Iterator[Path]:
     """Draw every plot whose cases were run. Raises `ModuleNotFoundError` without matplotlib."""
-    matplotlib, figures = import_module("matplotlib"), import_module("matplotlib.figure")
+    matplotlib = import_module("matplotlib")
+    figures = import_module("matplotlib.figure")
     curves: tuple[tuple[str, tuple[str, ...], Callable[[Any, Pooled], None]], ...] = (
         ("detection", CRASH_CASES, detection),
         ("trade-off", (*CRASH_CASES, STARVATION, PAUSE_TOLERANCE), trade_off),
@@ -94,7 +96,8 @@ def distribution_points(times: Sequence[float], max_points: int = 100) -> list[t
 
     At most `max_points` evenly spaced points are returned, and the last point is always included.
     """
-    ordered, point_count = sorted(times), min(len(times), max_points)
+    ordered = sorted(times)
+    point_count = min(len(times), max_points)
     counts = [len(times) * (rank + 1) // point_count for rank in range(point_count)]
     return [(ordered[count - 1], count / len(times)) for count in counts]
 

@@ -168,7 +168,8 @@ class Trial(ExitStack):
             TimeoutError: The deadline has passed.
             ChildProcessError: The agent did not respond.
         """
-        name, text = member.agent.name, None if body is None else json.dumps(body)
+        name = member.agent.name
+        text = None if body is None else json.dumps(body)
         # The timeout of a connection is fixed, so every request uses a new connection.
         with Client(member.http, timeout=self.remaining("the agents")) as client:
             try:

@@ -73,5 +73,6 @@ def measure(progress: Progress) -> Iterator[Measurement]:
                 ("CPU per call, one client", "µs", costs),
                 (f"calls per server CPU second, {CLIENTS} clients", "1/s", ceilings),
             ):
-                own, others = samples["HostAgent"], {"redis": samples.get("redis", [])}
+                own = samples["HostAgent"]
+                others = {"redis": samples.get("redis", [])}
                 yield summarize("operations", f"{label}: {metric}", own, unit, others=others)

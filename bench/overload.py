@@ -148,7 +148,8 @@ def run_case(case: Case, seconds: int) -> Iterator[Sample]:
                 writer_dir, replica.address, case.workload, case.node_class, case.step, stalls_disk
             )
             with start_member(options) as writer:
-                started_at = now = time.time()
+                started_at = time.time()
+                now = started_at
                 while now < started_at + seconds:
                     wait_for_next_sample(replica, is_slow=case.fault == "slow replica")
                     now = time.time()

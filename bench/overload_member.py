@@ -136,7 +136,8 @@ def write_steps(node: AnyNode, options: Options) -> Iterator[None]:
     for start in itertools.count(0, options.step):
         WORKLOADS[options.workload](node, range(start, start + options.step))
         mark = Mark(start + options.step, time.time())
-        node.map(MARK_MAP)["mark"] = text = json.dumps(mark)
+        text = json.dumps(mark)
+        node.map(MARK_MAP)["mark"] = text
         if mark.time >= printed_at + PRINT_INTERVAL_SECONDS:
             printed_at = mark.time
             print(text, flush=True)

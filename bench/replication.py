@@ -121,7 +121,8 @@ def run_trial(cluster: Members, rate: int) -> Trial:
 
 async def write_evenly(node: Node, count: int, seconds: float) -> None:
     """Make `count` writes within `seconds`, and wait until all members have them."""
-    entries, started_at = node.map("entries"), trio.current_time()
+    entries = node.map("entries")
+    started_at = trio.current_time()
     for number in range(count):
         due = started_at + seconds * number / count
         # A writer that is behind its schedule must still let its node run.

@@ -41,7 +41,8 @@ class Host:
     """A gunicorn server in `directory`, and the agent that its workers may start."""
 
     def __init__(self, directory: Path, site: dict[str, Any], workers: int) -> None:
-        self._directory, self._worker_count = directory, workers
+        self._directory = directory
+        self._worker_count = workers
         self._application = site["config"]["application"]
         directory.mkdir()
         (directory / "site.json").write_text(json.dumps(site), "utf-8")

@@ -23,9 +23,12 @@ class Calls:
     """The calls of `coterie bench operations`. Each returns whether its result is as expected."""
 
     def __init__(self, session: Any, limiter: Any) -> None:
-        self._key, self._page = token_hex(8), token_hex(1000)
-        self._limiter, self._limit = limiter, limits.RateLimitItemPerMinute(10**6)
-        self._session_class, self._session = type(session), session
+        self._key = token_hex(8)
+        self._page = token_hex(1000)
+        self._limiter = limiter
+        self._limit = limits.RateLimitItemPerMinute(10**6)
+        self._session_class = type(session)
+        self._session = session
 
     def prepare(self, name: str) -> Callable[[], bool]:
         """Store the data that the call `name` needs, and return the call."""
@@ -105,14 +108,16 @@ def create_application() -> Any:
     if site["storage"] == "redis":
         location = f"unix://{site['redis']}"
         backend = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": location}
-        engine, limits_uri = "django.contrib.sessions.backends.cache", f"redis+{location}"
+        engine = "django.contrib.sessions.backends.cache"
+        limits_uri = f"redis+{location}"
     else:
         import coterie
         from coterie.adapters import HostAgent, use
         from coterie.adapters.limits import STORAGE
 
         backend = {"BACKEND": "coterie.adapters.django.CoterieCache"}
-        engine, limits_uri = "coterie.adapters.django_sessions", STORAGE
+        engine = "coterie.adapters.django_sessions"
+        limits_uri = STORAGE
         config = coterie.Config.local(**site["config"])
         if site["storage"] == "agent":
             use(HostAgent(config))
@@ -128,7 +133,8 @@ def create_application() -> Any:
         # This makes gunicorn log the errors.
         DEBUG_PROPAGATE_EXCEPTIONS=True,
     )
-    application, views = get_wsgi_application(), Views(limits_uri)
+    application = get_wsgi_application()
+    views = Views(limits_uri)
     urlpatterns.append(path("<view>/<int:number>", views.respond))
     if wait_ready is not None:
         wait_ready()

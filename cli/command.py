@@ -35,7 +35,9 @@ from coterie.cli.subcommands.parser import (
 )
 from coterie.node.errors import ConfigError, DiskError, NodeError, TransientConfigError
 
-EXIT_OK, EXIT_FAILURE, EXIT_UNREACHABLE = 0, 1, 3
+EXIT_OK = 0
+EXIT_FAILURE = 1
+EXIT_UNREACHABLE = 3
 
 CLI_VARIABLES = ("COTERIE_AGENT", "COTERIE_TOKEN")
 """The environment variables that the CLI itself reads."""
@@ -151,7 +153,8 @@ def report_missing_module(error: ModuleNotFoundError) -> int:
     from coterie.node.logs.hints import REQUIREMENTS, install_command
 
     distribution = DISTRIBUTIONS.get(package, package.replace("_", "-"))
-    what, command = "coterie is only partly installed", f"pip install {distribution}"
+    what = "coterie is only partly installed"
+    command = f"pip install {distribution}"
     for extra, requirements in REQUIREMENTS.items():
         if distribution in re.split(">=| ", requirements):
             command = install_command(extra)
@@ -185,7 +188,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     if {"-h", "--help"} & {*options}:
         words = ["help", *words]
     if words[:1] == ["help"]:
-        arguments = words = [*words[1:], "--help"]
+        arguments = [*words[1:], "--help"]
+        words = arguments
     root = build_parser(words[0] if words else "")
     # Reject unknown options now, or argparse would mistake their values for the subcommand.
     for option in options:

@@ -87,7 +87,8 @@ class PickledKernel:
     extra: dict[bytes, CausalContext]
 
     # The pickled key index refers to these two methods. The index is discarded.
-    _shown = _steps = None
+    _shown = None
+    _steps = None
 
     @cached_property
     def value(self) -> Replicated:
@@ -112,7 +113,8 @@ def _value_attributes(cls: type[Replicated], old: dict[str, Any]) -> dict[str, A
 
 
 def _delta_attributes(old: dict[str, Any]) -> dict[str, Any]:
-    key, fragments = old["_key"], old["_parts"]
+    key = old["_key"]
+    fragments = old["_parts"]
     # The delta of a single update kept only what it needed to build its fragment later.
     if old["_event"] is not None:
         entry, counter, base = old["_event"]

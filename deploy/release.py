@@ -71,7 +71,8 @@ def main(dist: Path) -> None:
     dist.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        sdist, wheel = build("sdist", ROOT, dist), build("wheel", ROOT, dist)
+        sdist = build("sdist", ROOT, dist)
+        wheel = build("wheel", ROOT, dist)
         with tarfile.open(sdist) as archive:
             # Python has extraction filters only from 3.11.4, and Debian 12 has 3.11.2.
             archive.extraction_filter = getattr(tarfile, "data_filter", None)

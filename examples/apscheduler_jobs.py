@@ -34,7 +34,8 @@ def report(due: datetime, term: Term) -> None:
 
 def lead(term: Term) -> None:
     """Run the scheduler until this process loses leadership."""
-    scheduler, runs = BlockingScheduler(timezone=UTC), Runs(node, "report", term)
+    scheduler = BlockingScheduler(timezone=UTC)
+    runs = Runs(node, "report", term)
 
     def run_due() -> None:
         """Execute every run that is due and has not been recorded yet."""

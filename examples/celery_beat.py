@@ -81,7 +81,8 @@ class OneOfUs(Scheduler):  # type: ignore[misc]
 
     def reserve(self, entry: Any) -> Any:
         """Schedule the next run relative to this run's scheduled time, not the current time."""
-        following = self.schedule[entry.name] = entry.next(last_run_at=scheduled(entry))
+        following = entry.next(last_run_at=scheduled(entry))
+        self.schedule[entry.name] = following
         return following
 
 

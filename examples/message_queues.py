@@ -30,7 +30,8 @@ broker = Connection(
     # Make `publish` wait for the broker's confirmation.
     transport_options={"confirm_publish": True},
 )
-to_cluster, from_cluster = Queue("to-cluster"), Queue("from-cluster")
+to_cluster = Queue("to-cluster")
+from_cluster = Queue("from-cluster")
 
 
 def send(body: str) -> None:

@@ -55,7 +55,8 @@ class Joins:
 
     async def find_addresses(self, local_address: gossip.Address) -> list[gossip.Address]:
         """Return the addresses of the seeds and siblings of the node at `local_address`."""
-        config, ports = self._node.config, self._options.port_range
+        config = self._node.config
+        ports = self._options.port_range
         # `bind` may name a network interface, whose addresses can change. Pin the current ones.
         bound = replace(config, bind=format_addresses(config.bind_addresses))
         self.seeds = Seeds(
@@ -68,7 +69,8 @@ class Joins:
 
     def start_peer(self, peer: gossip.Peer, addresses: Sequence[gossip.Address]) -> None:
         """Start the protocol, which sends the first join requests to `addresses`."""
-        config, group = self._node.config, self._resources.group
+        config = self._node.config
+        group = self._resources.group
         if self.seeds.has_pending_names:
             alone = False
         elif group is not None and group.is_first:

@@ -50,7 +50,8 @@ INITIAL_SECRET_NAME = "first"  # noqa: S105
 NAT_PORT = 1024
 """The port of every NAT-assigned address. A rebind changes only the IP address."""
 
-DELIVER, WAKE = Kind.DELIVER, Kind.WAKE
+DELIVER = Kind.DELIVER
+WAKE = Kind.WAKE
 """Aliases for the most frequent kinds. On Python 3.11, an enum lookup costs more than a call."""
 
 MAX_FAULT_FREE_DELAY_NS = SECOND // 20
@@ -329,7 +330,8 @@ class Driver:
 
     def _on_timer(self, host: Host) -> None:
         """Fire the timer of a process, unless the timer was rescheduled or the process exited."""
-        peer, now = host.peer, self.queue.now
+        peer = host.peer
+        now = self.queue.now
         if peer is None or host.paused or host.timer_due != now:
             return
         deadline = peer.next_wake
@@ -413,7 +415,8 @@ class Driver:
 
     def _schedule_confirmation(self, host: Host) -> None:
         """Confirm a commit at once if the process waits for it, or else when the disk syncs."""
-        now, peer = self.queue.now, host.peer
+        now = self.queue.now
+        peer = host.peer
         host.unconfirmed_commits.append(now)
         if peer is not None and peer.components.persistence.is_commit_awaited:
             self.queue.put(now, self._on_saved, host, peer)
@@ -557,7 +560,8 @@ class Driver:
                 self._hosts_by_address[host.guessed_address] = host
 
     def _on_nat_rebind(self, index: int) -> None:
-        host, cause = self.hosts[index], self._cause
+        host = self.hosts[index]
+        cause = self._cause
         self.rebind(host, forwarded=host.address in self._hosts_by_address)
         # The cause of the datagram is the sender's current event, not the rebind.
         self._cause = cause

@@ -32,7 +32,9 @@ Checks = Iterator[tuple[str, bool]]
 
 def inspect(node: Handle) -> bool:
     """Check that the views of `node` agree, and request the other members' configured secrets."""
-    peer, host, driver = node._unpaused_peer(), node._host, node._driver
+    peer = node._unpaused_peer()
+    host = node._host
+    driver = node._driver
     driver.checkers.report.checked(Rule.CONSISTENT_STATE)
     checks = (
         *_member_checks(peer),
@@ -50,7 +52,8 @@ def inspect(node: Handle) -> bool:
 
 
 def _member_checks(peer: Peer) -> Checks:
-    members, absent = peer.members(), peer.roster.absent()
+    members = peer.members()
+    absent = peer.roster.absent()
     others = [member for member in members if member.name != peer.name]
     running = {member.name for member in others if member.state in ("alive", "suspect")}
     failed = {member.name for member in (*others, *absent) if member.state == "failed"}
@@ -69,7 +72,9 @@ def _member_checks(peer: Peer) -> Checks:
 
 
 def _coordination_checks(peer: Peer) -> Checks:
-    presences, elections, ownership = peer.presences, peer.elections, peer.ownership
+    presences = peer.presences
+    elections = peer.elections
+    ownership = peer.ownership
     for topic, count in presences.topics().items():
         entries = presences.entries(topic)
         yield topic, count == presences.count(topic) == len(entries)
@@ -108,7 +113,8 @@ def _is_known_to_ends_at(entries: LWWMap, key: str) -> bool:
 
 
 def _data_checks(peer: Peer, host: Host) -> Checks:
-    store, names = peer.store, peer.names()
+    store = peer.store
+    names = peer.names()
     yield "the names", peer.names("s") == {k: v for k, v in names.items() if k.startswith("s")}
     for name in [name for name, kind in names.items() if kind == LWWMap.NAME]:
         entries = peer.open_value(name, LWWMap)

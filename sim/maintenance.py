@@ -70,8 +70,10 @@ def purge(node: Handle, name: str) -> bool:
 
 def declare_disk_gone(node: Handle, other: str) -> bool:
     """Declare the earlier disks of `other` destroyed. Return False unless it runs on a new disk."""
-    peer, driver = node._unpaused_peer(), node._driver
-    name, successor = driver.member_of(other), driver.hosts_by_name[other].peer
+    peer = node._unpaused_peer()
+    driver = node._driver
+    name = driver.member_of(other)
+    successor = driver.hosts_by_name[other].peer
     listed = peer.member(name)
     if successor is None or listed is None or (listed.state, listed.id) != ("alive", successor.id):
         return False
@@ -108,7 +110,8 @@ def join(node: Handle, other: str) -> bool:
 
 def notice_exit(node: Handle, other: str) -> bool:
     """Notify `node` that the process of `other` has exited. Return False if it has not exited."""
-    peer, checkers = node._unpaused_peer(), node._driver.checkers
+    peer = node._unpaused_peer()
+    checkers = node._driver.checkers
     process = checkers.exemptions.by_host.get(node._driver.hosts_by_name[other].index)
     if process is None or process.exited_at is None:
         return False
@@ -122,7 +125,8 @@ def notice_exit(node: Handle, other: str) -> bool:
 def lose_services(node: Handle) -> bool:
     """Remove the service records of the other running members. Return False if there are none."""
     peer = node._unpaused_peer()
-    services, others = peer.services, peer.components.membership.others()
+    services = peer.services
+    others = peer.components.membership.others()
     keys = [
         key for other in others for key in services._records_by_provider.get(provider_of(other), ())
     ]
@@ -133,7 +137,8 @@ def lose_services(node: Handle) -> bool:
 
 def garble(node: Handle, frames: int) -> bool:
     """Make the node send a malformed variant before each of its next `frames` frames."""
-    peer, driver = node._unpaused_peer(), node._driver
+    peer = node._unpaused_peer()
+    driver = node._driver
     node._record_fault(Kind.SAY, f"garbles {frames} messages")
     driver.network.is_intact = False
     byzantine.garble(peer, stream(driver.seed, node.name, "garble", driver.queue.now), frames)
@@ -160,9 +165,11 @@ def _previewed(node: Handle, chunks: list[bytes], options: RestoreOptions) -> St
 
 def restore(node: Handle, chunks: list[bytes]) -> bool:
     """Merge a backup. Return False if a real node would have to wait."""
-    peer, checkers = node._unpaused_peer(), node._driver.checkers
+    peer = node._unpaused_peer()
+    checkers = node._driver.checkers
     restoration = _previewed(node, chunks, RestoreOptions())
-    merge, merged_ranges = peer.begin_restore(), restoration.merged_ranges()
+    merge = peer.begin_restore()
+    merged_ranges = restoration.merged_ranges()
     # A backup of another cluster requires a member that has caught up with its own cluster.
     if not (restoration.provenance.is_own or peer.has_caught_up) or not merge.begin():
         return False

@@ -140,7 +140,8 @@ class Handle(NamedValues):
             TypeError: The payload has an unsupported type.
             SimError: Too many events were sent at the same time, or the node is paused.
         """
-        peer, now = self._unpaused_peer(), self._driver.queue.now
+        peer = self._unpaused_peer()
+        now = self._driver.queue.now
         try:
             number = peer.broadcast(topic, payload, self._clock)
         except TooManyEvents as error:
@@ -180,7 +181,9 @@ class Handle(NamedValues):
         Returns:
             The query number, for use with `answers`.
         """
-        peer, driver, host = self._unpaused_peer(), self._driver, self._host
+        peer = self._unpaused_peer()
+        driver = self._driver
+        host = self._host
         behavior = QueryBehavior(nanoseconds(think, "think"), decline)
         timeout_ns = nanoseconds(timeout, "timeout")
         if isinstance(only, str) and only:
@@ -272,13 +275,15 @@ class Handle(NamedValues):
 
     def stand(self, name: str, *, majority: bool = False) -> bool:
         """Become a candidate in the election `name`. Return False if already a candidate."""
-        peer, candidacies = self._unpaused_peer(), self._candidacies()
+        peer = self._unpaused_peer()
+        candidacies = self._candidacies()
         if self._is_candidate(name):
             return False
 
         def on_change() -> None:
             if candidacies[name].is_leader:
-                checker, now = self._driver.checkers.coordination, self._driver.queue.now
+                checker = self._driver.checkers.coordination
+                now = self._driver.queue.now
                 checker.on_elected(self._host, peer, candidacies[name], now)
 
         self._record_action(f"stands for {name}")
@@ -325,11 +330,15 @@ class Handle(NamedValues):
             Whether the hits were admitted immediately. An `exact` limit may have to contact remote
             nodes first, and then decides later.
         """
-        peer, driver, host = self._unpaused_peer(), self._driver, self._host
+        peer = self._unpaused_peer()
+        driver = self._driver
+        host = self._host
         if type(n) is not int or n < 1:
             raise SimError(f"n must be a positive integer, got {n!r}")
         window_ns = nanoseconds(per, "per")
-        checker, limit, key = driver.checkers.limits, (name, window_ns), rate_limit_key(name)
+        checker = driver.checkers.limits
+        limit = (name, window_ns)
+        key = rate_limit_key(name)
         self._record_action(f"{n} uses of {name}")
         if not exact:
             is_admitted = peer.rate_counters.add(key, window_ns, n, HITS_PER_WINDOW) is not None
@@ -384,7 +393,8 @@ class Handle(NamedValues):
             False if the secret is already valid, if the keyring is full, or if this node does not
             know all members. Unknown members would have to rejoin.
         """
-        peer, key = self._unpaused_peer(), self._driver.secret_of(secret)
+        peer = self._unpaused_peer()
+        key = self._driver.secret_of(secret)
         is_keyring_full = len(peer.keys.ring.secrets) == MAX_SECRETS
         if key in peer.keys.ring.secrets or is_keyring_full or not self._is_keyring_complete():
             return False
@@ -401,7 +411,8 @@ class Handle(NamedValues):
             do not have the remaining secrets yet. Also False while this node does not know all
             members, because the new keyring would lock out the unknown members.
         """
-        peer, key = self._unpaused_peer(), self._driver.secret_of(secret)
+        peer = self._unpaused_peer()
+        key = self._driver.secret_of(secret)
         if not self._is_keyring_complete():
             return False
         if {*peer.keys.ring.secrets} <= {key} or key not in peer.keys.ring.secrets:
@@ -422,7 +433,8 @@ class Handle(NamedValues):
             False if `name` is this node, if the secret is already valid, or if this node does not
             know all members. Unknown members would be expelled too.
         """
-        peer, key = self._unpaused_peer(), self._driver.secret_of(secret)
+        peer = self._unpaused_peer()
+        key = self._driver.secret_of(secret)
         if name == self.name or key in peer.keys.ring.secrets or not self._is_keyring_complete():
             return False
         self._record_fault(Kind.SAY, f"expels {name} with the secret {secret}")
@@ -440,7 +452,8 @@ class Handle(NamedValues):
         """
         keys = self._peer().keys
         listed = {claim.name for claim in keys._all_claims() if keys._should_list(claim)}
-        hosts, expelled = self._driver.hosts, self._driver.expelled
+        hosts = self._driver.hosts
+        expelled = self._driver.expelled
         return all(host.member in listed or host.name in expelled for host in hosts)
 
     def _after_keyring_change(self, peer: Peer) -> None:
@@ -459,9 +472,12 @@ class Handle(NamedValues):
         Returns:
             False if this node does not know the victim, or has the same key as the victim.
         """
-        peer, driver = self._unpaused_peer(), self._driver
-        about, accuser = driver.member_of(about), driver.member_of(accuser)
-        victim, liar = peer.components.membership.get(about), peer.components.membership.identity
+        peer = self._unpaused_peer()
+        driver = self._driver
+        about = driver.member_of(about)
+        accuser = driver.member_of(accuser)
+        victim = peer.components.membership.get(about)
+        liar = peer.components.membership.identity
         # After a disk is cloned, the liar and the victim may have the same key.
         if victim is None or victim.key == liar.key:
             return False
@@ -509,7 +525,8 @@ class Handle(NamedValues):
             power: Also cut the host's power, which loses unsynced disk writes.
         """
         self._require_running()
-        driver, host = self._driver, self._host
+        driver = self._driver
+        host = self._host
         now = driver.queue.now
         is_only_fault = not power and driver.is_undisturbed
         self._record_fault(Kind.POWER_LOSS if power else Kind.CRASH)
@@ -535,7 +552,8 @@ class Handle(NamedValues):
         Raises:
             SimError: The node is running, or both `lose_disk` and `disk` were given.
         """
-        host, driver = self._host, self._driver
+        host = self._host
+        driver = self._driver
         if host.running:
             raise SimError(f"{self.name} is running: it must crash or leave before it can restart")
         if disk is not None and not isinstance(disk, Snapshot):
@@ -585,7 +603,8 @@ class Handle(NamedValues):
         Raises:
             SimError: The node is paused or not running.
         """
-        peer, driver = self._peer(), self._driver
+        peer = self._peer()
+        driver = self._driver
         if self._host.paused:
             raise SimError(f"{self.name} cannot leave while it is paused; call resume() first")
         driver.record_action(self._host, "", Kind.LEAVE)
@@ -718,7 +737,9 @@ class Handle(NamedValues):
             one of the nodes has a configured name: the unnamed node would adopt that name from the
             directory, and only an operator can resolve a conflict with a configured name.
         """
-        host_a, host_b, checkers = self._host, other._host, self._driver.checkers
+        host_a = self._host
+        host_b = other._host
+        checkers = self._driver.checkers
         if bool(host_a.hostname) != bool(host_b.hostname):
             return False
         for host in (host_a, host_b):

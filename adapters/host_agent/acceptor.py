@@ -156,8 +156,10 @@ class Acceptor:
         commits: CommitQueue,
         check: Callable[[], None],
     ) -> None:
-        self._serve, self._serve_quickly = serve, serve_quickly
-        self._commits, self._check = commits, check
+        self._serve = serve
+        self._serve_quickly = serve_quickly
+        self._commits = commits
+        self._check = check
         self._check_at = monotonic()
         self.connections: set[Connection] = set()
         self.pids: set[int] = set()
@@ -173,10 +175,12 @@ class Acceptor:
         """The connections that have become idle, and are not yet registered with the selector."""
         self._threads: set[Thread] = set()
         self._spare_threads: set[Thread] = set()
-        self._is_closed = self._is_committing = False
+        self._is_closed = False
+        self._is_committing = False
         self._leadership = Lock()
         """Held by the leader, except during its commits."""
-        self._commit_began, self._must_take_over = Event(), Event()
+        self._commit_began = Event()
+        self._must_take_over = Event()
         self._leaders = [Thread(target=self._lead_or_stand_by, daemon=True) for _ in range(2)]
 
     @property
@@ -199,7 +203,8 @@ class Acceptor:
         for path in paths:
             try:
                 if path not in self._listeners:
-                    self._listeners[path] = listener = _bind(path)
+                    listener = _bind(path)
+                    self._listeners[path] = listener
                     self._selector.register(listener.sock, EVENT_READ, listener)
             except OSError as error:
                 problems.append(f"{path}: {error}")

@@ -81,7 +81,8 @@ class Agent:
 
     def __init__(self, launch: Launch, *, is_service: bool = False) -> None:
         config: Config = pickle.loads(launch.pickled_config)  # noqa: S301
-        self._launch = launch = launch.with_data_dir(config)
+        launch = launch.with_data_dir(config)
+        self._launch = launch
         self._digests = launch.digests or digests_of(config, launch.data_dir)
         # The first worker may be a management command that runs as an observer. The agent must be a
         # full member regardless.
@@ -106,8 +107,11 @@ class Agent:
         self._database: tuple[Path, object] | None = None
         self._displaced_at: float | None = None
         """When another agent was found in the place of this agent's deleted files."""
-        self._must_renew_files = self._is_retired = self._should_exit_if_alone = False
-        self._is_disk_full = self._has_run = False
+        self._must_renew_files = False
+        self._is_retired = False
+        self._should_exit_if_alone = False
+        self._is_disk_full = False
+        self._has_run = False
         self._retry_at: dict[str, float] = {}
         """When to try again with each fingerprint whose agent has failed to start."""
         self._warnings = WarningQueue()
@@ -121,7 +125,8 @@ class Agent:
 
     def listen(self, *, may_be_second: bool) -> bool:
         """Take the locks, and start a server that holds requests. Return False if an agent runs."""
-        data_dir, self._locks = self._launch.data_dir, []
+        data_dir = self._launch.data_dir
+        self._locks = []
         if data_dir is None or self._lock(data_dir):
             is_main = self._claim_abstract_name() and self._lock(None)
             if is_main or (may_be_second and data_dir is not None and self._follow_main_agent()):
@@ -226,7 +231,9 @@ class Agent:
         files.remove(merged)
         database = internal_api.database_path(node)
         self._database = None if database is None else (database, files.identity_of(database))
-        self._node, self._has_run, self._must_renew_files = node, True, True
+        self._node = node
+        self._has_run = True
+        self._must_renew_files = True
         # A predecessor's data counts like a call.
         self._server.has_served |= snapshot is not None or bool(merged)
         if self._memory is not None:
@@ -358,7 +365,8 @@ class Agent:
 
     def _check_node(self, workers: set[str]) -> bool:
         """Look after the node and its data. Return False if a new process must take over."""
-        server, node = self._server, self._node
+        server = self._server
+        node = self._node
         if node is None:
             is_in_the_way = not all(map(self._would_fail_too, server.fingerprints()))
             if (is_in_the_way or not workers) and not self._is_service:
@@ -517,7 +525,8 @@ class Agent:
         """Stop, and leave the data behind for the workers that cannot load it from a directory."""
         self._server.pause()
         workers = self._worker_locks.fingerprints() | self._server.fingerprints()
-        is_main, leaves_no_traces = self._main_agent is None, self._leaves_no_traces()
+        is_main = self._main_agent is None
+        leaves_no_traces = self._leaves_no_traces()
         if is_main and workers and self.lifetime.is_terminated and not self._is_service:
             files.touch(files.paths_of(self._application, files.STOPPED))
         own = Fingerprint.parse(self._launch.fingerprint).data_dir
@@ -535,7 +544,8 @@ class Agent:
 
     def _leaves_no_traces(self) -> bool:
         """Return whether the directory was empty, and has at most a copy of other hosts' data."""
-        node, directory = self._node, self._directory
+        node = self._node
+        directory = self._directory
         if directory is None or not directory.was_empty or self._server.has_served:
             return False
         if node is None or self._is_service or not self.is_running:
@@ -567,7 +577,8 @@ class Agent:
         with suppress(NodeError):
             if self._node is not None:
                 self._node.close()
-        self._node = self._database = None
+        self._node = None
+        self._database = None
         forget_handles()
 
     def stop(self) -> None:

@@ -14,7 +14,8 @@ from coterie.node.operations.write_acks import DISK_TIMEOUT_SECONDS, disk_timeou
 WRITE_DELAY_SECONDS = 0.025
 """How long the writes for which nobody waits may share a commit. A kill loses these writes."""
 
-SLOW_SYNC_SECONDS, SLOW_SYNCS = 0.005, 3
+SLOW_SYNC_SECONDS = 0.005
+SLOW_SYNCS = 3
 """A disk counts as slow if each of its latest syncs has blocked the thread for this long. A single
 long sync may only mean that the thread had to wait for a processor.
 """
@@ -65,7 +66,8 @@ class CommitQueue:
 
     def commit(self) -> None:
         """Commit, and then send the responses that were held when the commit began."""
-        batch, self._write_at = self._held.copy(), math.inf
+        batch = self._held.copy()
+        self._write_at = math.inf
         blocked_seconds = monotonic() - thread_time()
         failure = self._commit(bool(batch))
         if batch:

@@ -87,7 +87,8 @@ class Connections:
 
     def drop_idle(self) -> None:
         """Close the idle connections, and keep the others from becoming idle."""
-        self._idle, self._memory = [], None
+        self._idle = []
+        self._memory = None
 
     def peek(self, name: str, key: str) -> Any:
         """Return the value of `key` in the map `name`, or None unless shared memory has it."""
@@ -108,7 +109,8 @@ class Connections:
             NodeError: The agent exited during the call, and `may_retry` is false.
         """
         self._notice_fork()
-        calls, turn = self._calls, Turn()
+        calls = self._calls
+        turn = Turn()
         try:
             if self._waiters or len(calls) >= MAX_CONNECTIONS:
                 self._wait_for(turn)
@@ -214,7 +216,8 @@ class Connections:
 
     def _turns_of_loop(self) -> AbstractAsyncContextManager[None]:
         """Return the running loop's semaphore. A blocking call must never wait for a task."""
-        loop, state = event_loops.current_loop(), self._of_thread
+        loop = event_loops.current_loop()
+        state = self._of_thread
         if getattr(state, "loop", None) is not loop:
             state.loop, state.turns = loop, event_loops.new_semaphore(MAX_CONNECTIONS)
         turns: AbstractAsyncContextManager[None] = state.turns
@@ -244,7 +247,8 @@ def exchange(channel: Channel, request: bytes, ticks: int, deadline: float = mat
         SilenceError: The agent has made no progress for `ticks`.
         ConnectionError: The agent has exited.
     """
-    unsent, silent_ticks = memoryview(request), 0
+    unsent = memoryview(request)
+    silent_ticks = 0
     while silent_ticks < ticks:
         try:
             if unsent:
@@ -263,7 +267,8 @@ def exchange(channel: Channel, request: bytes, ticks: int, deadline: float = mat
 async def exchange_async(channel: Channel, request: bytes, ticks: int) -> list[Any]:
     """Send `request` like `exchange`, without blocking the event loop."""
     channel.sock.settimeout(0)
-    unsent, silent_ticks = _send_without_blocking(channel, memoryview(request)), 0
+    unsent = _send_without_blocking(channel, memoryview(request))
+    silent_ticks = 0
     while silent_ticks < ticks:
         await event_loops.wait_for_socket(
             channel.sock.fileno(), TICK_SECONDS, is_sending=bool(unsent)

@@ -50,8 +50,13 @@ from coterie.node.storage.file_owners import open_private
 from coterie.node.storage.foreign_files import is_foreign
 from coterie.node.unix import fcntl
 
-SOCKET, AGENT_LOCK, START_LOCK, WORKERS = "sock", "lock", "start", "workers-"
-SERVICE, STOPPED, SNAPSHOT = "service", "stopped", "snapshot"
+SOCKET = "sock"
+AGENT_LOCK = "lock"
+START_LOCK = "start"
+WORKERS = "workers-"
+SERVICE = "service"
+STOPPED = "stopped"
+SNAPSHOT = "snapshot"
 
 FORMATS = {AGENT_LOCK: rb"[0-9a-f]{8,}", SNAPSHOT: rb"coterie backup .*"}
 """The contents of each kind of regular file that is not empty."""
@@ -303,7 +308,8 @@ class MirroredLock:
             # A full directory does no harm while another directory works.
             with suppress(OSError):
                 if (held := self.files.get(path)) is None:
-                    held = self.files[path] = OpenFile(path)
+                    held = OpenFile(path)
+                    self.files[path] = held
                 if not (held.flock(self._operation) and held.is_current):
                     self._close(path)
                     return False

@@ -17,7 +17,8 @@ FATAL_LIMITS = "AS", "CPU", "DATA", "FSIZE"
 IOPRIO_GET_SYSCALLS = {"x86_64": 252, "aarch64": 31}
 """The number of Linux's `ioprio_get`, for which neither Python nor the C library has a function."""
 
-IOPRIO_WHO_PROCESS, IOPRIO_CLASS_SHIFT = 1, 13
+IOPRIO_WHO_PROCESS = 1
+IOPRIO_CLASS_SHIFT = 13
 
 DEFAULT_IO_PRIORITY = 2 << IOPRIO_CLASS_SHIFT | 4
 """The middle level of the class "best effort"."""

@@ -76,7 +76,8 @@ class Lifetime:
             server: Knows the workers that have connected.
             is_blocking: Whether the agent may be in the way, and loses nothing by an early exit.
         """
-        now, launches = monotonic(), server.launches.copy()
+        now = monotonic()
+        launches = server.launches.copy()
         callers = (launches[each] for each in server.fingerprints() & launches.keys())
         if _have_dropped_privileges(server.acceptor.pids) or any(map(self._endangers, callers)):
             return True

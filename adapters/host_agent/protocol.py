@@ -125,7 +125,8 @@ class Channel:
             return self.sock.recv(RECEIVE_BYTES)
         # The sockets of eventlet wait only in `recv`.
         self.sock.recv(1, socket.MSG_PEEK)
-        descriptors, flags = array("i"), getattr(socket, "MSG_CMSG_CLOEXEC", 0)
+        descriptors = array("i")
+        flags = getattr(socket, "MSG_CMSG_CLOEXEC", 0)
         data, controls, *_ = self.sock.recvmsg(RECEIVE_BYTES, CONTROL_BYTES, flags)
         try:
             for level, kind, content in controls:

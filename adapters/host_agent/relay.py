@@ -42,7 +42,8 @@ class Stream:
     """Writes to one worker without blocking. It has a thread only while the socket is full."""
 
     def __init__(self, connection: Connection, topic: str) -> None:
-        self.connection, self.topic = connection, topic
+        self.connection = connection
+        self.topic = topic
         self._lock = Lock()
         self._backlog: deque[bytes] = deque()
         self._backlog_bytes = 0

@@ -164,7 +164,8 @@ class Server:
         """Start applying requests."""
         self._node = started_node()
         self._caller_commits = internal_api.caller_commits(self._node)
-        self._failure, self._is_paused = None, False
+        self._failure = None
+        self._is_paused = False
 
     def pause(self) -> None:
         """Hold further requests, and wait for the running operations."""
@@ -190,7 +191,8 @@ class Server:
 
     def _check(self) -> None:
         """Send a sign of life for each slow request, and let the agent check its files."""
-        now, cpu_seconds = monotonic(), time.process_time()
+        now = monotonic()
+        cpu_seconds = time.process_time()
         is_long_work = self._is_paused or bool(self._long_calls)
         if is_long_work and cpu_seconds > self._progress[1] + BUSY_CPU_SECONDS:
             self._progress = now, cpu_seconds
@@ -260,7 +262,8 @@ class Server:
 
     def _serve(self, connection: Connection, message: list[Any]) -> bool:
         """Handle `message`, and return whether `_serve_quickly` would take such a message now."""
-        connection.waiting_since = arrived_at = monotonic()
+        arrived_at = monotonic()
+        connection.waiting_since = arrived_at
         if connection.fingerprint is not None:
             self._respond(connection, arrived_at, message)
         elif len(message) == COMMAND_LENGTH:

@@ -96,7 +96,8 @@ class MemoryWriter:
         self._counters = memoryview(self._marks)[SLOTS:].cast("Q")
         self._records: OrderedDict[int, Record] = OrderedDict()
         """The record of each used slot, oldest first. The rest of the ring is zero."""
-        self._head = self._next_mark = 0
+        self._head = 0
+        self._next_mark = 0
         # The random range identifies the lock, even if a worker's descriptor has been reused.
         fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, int.from_bytes(os.urandom(7)))
 
@@ -111,7 +112,9 @@ class MemoryWriter:
     def renew_lease(self, seconds: float, node_clock: Callable[[], float]) -> None:
         """Let workers read for `seconds`, and tell them the time by which values expire."""
         # In this order, a pause between the readings makes values expire early, and never late.
-        now, wall, node_time = monotonic(), time.time(), node_clock()
+        now = monotonic()
+        wall = time.time()
+        node_time = node_clock()
         clocks = CLOCKS.pack(now + seconds, node_time - now, node_time - wall)
         self._memory[: HEADER.size] = HEADER.pack(crc32(clocks, LAYOUT), clocks)
 
@@ -166,7 +169,8 @@ class MemoryWriter:
             slot = self._marks.find(b"\1", self._next_mark, SLOTS)
             if slot < 0 and (slot := self._marks.find(b"\1", 0, self._next_mark)) < 0:
                 return
-            self._marks[slot], self._next_mark = 0, slot + 1
+            self._marks[slot] = 0
+            self._next_mark = slot + 1
             if slot in self._records:
                 yield self._records[slot]
 
@@ -231,7 +235,8 @@ class MemoryReader:
 
     def get(self, name: str, key: str) -> Any:
         """Return the stored value of `key` in the map `name`, or None if the agent must tell."""
-        memory, slot = self._memory, slot_of(name, str.encode(key, errors="surrogatepass"))
+        memory = self._memory
+        slot = slot_of(name, str.encode(key, errors="surrogatepass"))
         slot_at = SLOTS_AT + slot * SLOT.size
         position, size, checksum = content = SLOT.unpack_from(memory, slot_at)
         if not 0 < size <= MAX_RECORD_BYTES:
@@ -286,6 +291,7 @@ def open_reader(descriptors: list[int]) -> MemoryReader | None:
         file, report_file = descriptors
         key = os.getpid(), identity_of(file)
         if (reader := _readers.get(key)) is None or not reader.is_agent_alive():
-            reader = _readers[key] = MemoryReader(file, report_file)
+            reader = MemoryReader(file, report_file)
+            _readers[key] = reader
         return reader
     return None

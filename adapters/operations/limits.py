@@ -64,7 +64,8 @@ def hit_sliding(key: str, rate: int, seconds: int, hits: int) -> bool:
     The previous window is weighted by how much of it still overlaps with the sliding window.
     """
     node = shared_node()
-    limiter, key = _limiter(node, "sliding", rate, seconds), _limiter_key(node, key)
+    limiter = _limiter(node, "sliding", rate, seconds)
+    key = _limiter_key(node, key)
     current, previous = limiter.counted(key)
     overlap = max(0.0, limiter.reset_at() - time.time()) if previous else 0.0
     per = _clamp_window(seconds)

@@ -61,7 +61,8 @@ class Mirror:
     """The mirror of this process, if the process is a host agent with shared memory."""
 
     def __init__(self, node: BlockingNode, memory: MemoryWriter) -> None:
-        self._node, self._memory = node, memory
+        self._node = node
+        self._memory = memory
         self._maps: dict[str, MirroredMap] = {}
         self._withdrawals: dict[bytes, Callable[[bytes], None]] = {}
         """What to call with a changed key, by the prefix of the key's map."""
@@ -128,7 +129,8 @@ class Mirror:
 
     def _publish(self, name: str, key: str, value: Any, companions: list[bytes]) -> None:
         """Publish `value` until the first write of `key` or of its `companions` expires."""
-        store, mirrored = self._store, self._maps[name]
+        store = self._store
+        mirrored = self._maps[name]
         # A map with a deadline can expire without any change to the store.
         has_deadline = mirrored.prefix[:-1] in store.timed_names or any(
             map(store.is_visible, store.entries.keys() & mirrored.deadline_keys)
@@ -185,6 +187,7 @@ class Mirror:
         for record in self._memory.take_read_records(MAX_COLLECTED_KEYS):
             keys[record.name].append(record.key)
         for name, previous in self._hits.items():
-            hits = self._hits[name] = self._memory.count_hits(self._maps[name].counter)
+            hits = self._memory.count_hits(self._maps[name].counter)
+            self._hits[name] = hits
             if hits != previous or name in keys:
                 internal_api.record_cache_reads(self._node, name, keys[name], hits - previous, 0)

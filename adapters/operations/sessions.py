@@ -91,7 +91,8 @@ def save(name: str, key: str, data: str | bytes, ttl: float, must_exist: bool | 
 
     def write() -> bool:
         current = _look_up(node, name, key)
-        is_deleted, exists = current is False, current is not None
+        is_deleted = current is False
+        exists = current is not None
         if is_deleted or (must_exist is not None and exists != must_exist):
             return False
         sessions.put(key, data, ttl=clamp_ttl(ttl))

@@ -44,7 +44,8 @@ def origin_rejection(
     for name in () if allow_any_host else (authority, headers.get("host")):
         if name and not _is_local_host(name):
             return f"invalid host {name!r}: only requests to a loopback address are accepted"
-    origin, fetch_site = headers.get("origin"), headers.get("sec-fetch-site", "none")
+    origin = headers.get("origin")
+    fetch_site = headers.get("sec-fetch-site", "none")
     if origin is None and fetch_site == "none":
         # The request did not come from a web page.
         return ""

@@ -89,7 +89,9 @@ class Match(NamedTuple):
 
     def _value_predicate(self, example: Any) -> Predicate:
         """Return the non-negated predicate for a field value of the same type as `example`."""
-        name, kind, value = ".".join(self.path), type(example), self.value
+        name = ".".join(self.path)
+        kind = type(example)
+        value = self.value
         if kind in (int, bool) and self.operator != "equal":
             raise FilterError(f"{name} is not a string; use == or !=")
         if self.operator == "empty":
@@ -263,7 +265,8 @@ class Parser:
 
 
 def _tokens(text: str) -> Iterator[Token]:
-    text, offset = text.rstrip(), 0
+    text = text.rstrip()
+    offset = 0
     while offset < len(text):
         match = _TOKENS.match(text, offset)
         if match is None:

@@ -40,7 +40,8 @@ def node_id(member: Member) -> str:
 
 def node(member: Member, datacenter: str) -> Row:
     """Serialize a member as a Consul node."""
-    host, family = member.address.host, "ipv6" if ":" in member.address.host else "ipv4"
+    host = member.address.host
+    family = "ipv6" if ":" in member.address.host else "ipv4"
     return {
         "ID": node_id(member),
         "Node": member.name,
@@ -93,9 +94,11 @@ def check(node: str, state: CheckState, instance: Instance | None = None) -> Row
 
 def node_check(member: Member) -> Row:
     """Return the `serfHealth` check, which reports whether `member` is live."""
-    status, output = ("passing", "Agent alive and reachable")
+    status = "passing"
+    output = "Agent alive and reachable"
     if not is_live(member):
-        status, output = ("critical", "Agent not live or unreachable")
+        status = "critical"
+        output = "Agent not live or unreachable"
     state = CheckState(
         id="serfHealth", name="Serf Health Status", kind="", status=status, output=output
     )
@@ -139,7 +142,8 @@ def entry(instance: Instance, datacenter: str) -> Row:
 
 def flat(instance: Instance, datacenter: str) -> Row:
     """Serialize an instance and its node as one flat row, for `catalog/service/`."""
-    node_row, service_row = node(instance.member, datacenter), service(instance)
+    node_row = node(instance.member, datacenter)
+    service_row = service(instance)
     return {
         "ID": node_row["ID"],
         "Node": node_row["Node"],

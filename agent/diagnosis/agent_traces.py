@@ -126,7 +126,8 @@ def traced(app: App) -> App:
 
             async def traced_send(message: Any) -> None:
                 if message["type"] == "http.response.start":
-                    status, route = message["status"], scope.get("route")
+                    status = message["status"]
+                    route = scope.get("route")
                     span.set_attribute("http.response.status_code", status)
                     if route is not None:
                         span.update_name(f"{span_name} {route.path_format}")

@@ -25,7 +25,8 @@ def find_minority(node: Node, unresponsive: Iterable[str]) -> Minority | None:
     others failed, and the state of the view lags even further. This function therefore uses the
     current counts, and treats the members in `unresponsive` as missing.
     """
-    quorum, roster = node.quorum, internal_api.peer(node).roster
+    quorum = node.quorum
+    roster = internal_api.peer(node).roster
     silent = {*unresponsive} & {*roster.running_full_members()}
     present = quorum.present - roster.count_acks("majority", silent).received
     # An observer that is alone expects no members.

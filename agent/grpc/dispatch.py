@@ -65,7 +65,8 @@ class Dispatcher:
         kind, _ = method_types(method)
         bidirectional = method.client_streaming
         token: Token | None = request.scope.get(TOKEN_KEY)
-        scope, name_field = request.scope, required.name
+        scope = request.scope
+        name_field = required.name
         is_audited = required.scope != "read" and self._audit is not None
 
         async def serve(message: bytes) -> bytes | ResponseStream:

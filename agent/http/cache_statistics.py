@@ -39,7 +39,8 @@ class CacheStatisticsRoutes(Resource):
         """List the caches of web frameworks, with their sizes, their limits and this member's
         counts. ``?name=`` selects one cache, and ``?largest=`` adds that many of the largest keys.
         """
-        name, count = request.query_params.get("name"), _largest_count(request)
+        name = request.query_params.get("name")
+        count = _largest_count(request)
         caches = []
         for statistics in internal_api.cache_statistics(self.node):
             cache = cache_object(statistics)

@@ -64,7 +64,8 @@ class KeyRoutes(Resource):
         """Remove a secret from the keyring. Without ``?force=true``, the request fails if a live
         member holds no other secret or has this secret in its configuration.
         """
-        id_, force = request.path_params["id"], query_flag(request, "force")
+        id_ = request.path_params["id"]
+        force = query_flag(request, "force")
         timeout = query_duration(request, "timeout", CONFIRM_TIMEOUT_SECONDS)
         with keyring_errors():
             await self.node.keys.remove(id_, force=force, timeout=timeout)

@@ -26,7 +26,8 @@ from coterie.agent.http.requests.schemas import (
     schema,
 )
 
-ANY, BOOLEAN = schema(Any), schema(bool)
+ANY = schema(Any)
+BOOLEAN = schema(bool)
 AMOUNT = {"type": "integer", "minimum": -(2**63) + 1, "maximum": 2**63 - 1}
 NON_NEGATIVE = {"type": "integer", "minimum": 0, "maximum": 2**63 - 1}
 MEMBER_NAME = {"type": "string", "minLength": 1, "maxLength": 64}

@@ -95,10 +95,13 @@ class RecentEvents(logging.Handler):
         """
         self.counts[record.levelname] += 1
         try:
-            message, (event, values) = record.getMessage(), event_of(record)
+            message = record.getMessage()
+            (event, values) = event_of(record)
         # An argument's `__str__` may raise any exception.
         except Exception:  # noqa: BLE001
-            message, event, values = str(record.msg), OTHER, {}
+            message = str(record.msg)
+            event = OTHER
+            values = {}
         kind, _, trace = record.exc_info or (None, None, None)
         frames = [describe_frame(frame, line) for frame, line in walk_tb(trace)]
         logged = LoggedEvent(

@@ -72,9 +72,11 @@ class LogStream(io.TextIOBase):
                 self._is_writing = False
                 self._changed.notify_all()
                 self._changed.wait_for(lambda: self._queue or self._is_full)
-                texts, dropped = self._queue, self._dropped
+                texts = self._queue
+                dropped = self._dropped
                 self._queue = []
-                self._size = self._dropped = 0
+                self._size = 0
+                self._dropped = 0
                 self._is_full = False
                 self._is_writing = True
             for text in texts:

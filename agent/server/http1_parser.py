@@ -49,7 +49,9 @@ class ParsedRequest:
 
     def __init__(self) -> None:
         self.stage = Stage.READING_HEAD
-        self.method, self.target, self.version = b"", b"", "1.1"
+        self.method = b""
+        self.target = b""
+        self.version = "1.1"
         self.headers: list[tuple[bytes, bytes]] = []
         self.head_error: tuple[int, str] | None = None
         """The status and the reason with which to reject an invalid request head."""
@@ -127,7 +129,8 @@ class RequestParser:
             request.headers.append((name.lower(), value.rstrip(b" \t")))
 
     def on_headers_complete(self) -> None:
-        request, parser = self._requests[-1], self._parser
+        request = self._requests[-1]
+        parser = self._parser
         request.method = self._unknown_method or parser.get_method()
         self._unknown_method = b""
         request.version = parser.get_http_version()

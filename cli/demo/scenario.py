@@ -41,7 +41,8 @@ def run(*, keep: bool) -> int:
     cluster = Cluster(AGENT_NAMES)
     pool = ThreadPoolExecutor(len(AGENT_NAMES))
     remedy = f"check the agents' logs in {cluster.directory}"
-    finished = failed = False
+    finished = False
+    failed = False
     with interrupted_by_signals(cluster):
         try:
             with LiveScreen() if sys.stdout.isatty() else Screen() as screen:
@@ -201,7 +202,8 @@ class Scenario:
 
     def partition_and_heal(self) -> None:
         """Partition the cluster, make conflicting writes on both sides, and heal the partition."""
-        left, right = self.agents[:2], self.agents[2:]
+        left = self.agents[:2]
+        right = self.agents[2:]
         names = " and ".join("+".join(agent.name for agent in side) for side in (left, right))
         self.screen.step(f"partitioning the cluster into {names}")
         start_time = time.monotonic()

@@ -151,8 +151,11 @@ def compare(name: str, label: str, actual: Any, expected: Any) -> None:
         return
     if isinstance(actual, dict):
         key = next(k for k in sorted(actual | expected) if actual.get(k) != expected.get(k))
-        actual, expected = {key: actual.get(key)}, {key: expected.get(key)}
+        actual = {key: actual.get(key)}
+        expected = {key: expected.get(key)}
     elif isinstance(actual, list):
-        extra, missing = {*actual} - {*expected}, {*expected} - {*actual}
-        actual, expected = sorted(extra)[:5], sorted(missing)[:5]
+        extra = {*actual} - {*expected}
+        missing = {*expected} - {*actual}
+        actual = sorted(extra)[:5]
+        expected = sorted(missing)[:5]
     raise DemoError(f"{label} differs on {name}", why=f"expected {expected!r}, got {actual!r}")

@@ -30,7 +30,8 @@ def _row(member: Mapping[str, Any], before: Mapping[str, int] | None) -> tuple[s
     identity = (member["name"], member["state"], rtt)
     if now is None:
         return identity + ("-",) * (len(HEADER) - len(identity))
-    memory, entries = f"{now['memory'] / 2**20:,.0f}M", f"{now['entries']:,}"
+    memory = f"{now['memory'] / 2**20:,.0f}M"
+    entries = f"{now['entries']:,}"
     if before is None or before["cpu"] > now["cpu"] or now["clock"] <= before["clock"]:
         # Rates are unknown if the member is new, has restarted, or its clock moved backward.
         return (*identity, "-", memory, "-", "-", "-", "-", entries)

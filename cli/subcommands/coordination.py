@@ -82,7 +82,8 @@ def run_list(args: argparse.Namespace) -> int:
     )
     rows = []
     for row in content["entries"]:
-        entry, data = row["entry"], row["data"]
+        entry = row["entry"]
+        data = row["data"]
         text = entry if isinstance(entry, str) else format_value(entry)
         rows.append((text, row["member"], "-" if data is None else format_value(data)))
     return show_table(args, content, ("ENTRY", "MEMBER", "DATA"), rows)

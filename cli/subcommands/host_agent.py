@@ -41,11 +41,13 @@ def run_host_agent(args: argparse.Namespace) -> int:
     if (client := given_agent()) is None:
         remedy = "name the module that calls `use`, such as Django's settings"
         raise UsageError(f"{name!r} does not call use(HostAgent(...))", remedy=remedy)
-    log, handler = logging.getLogger("coterie"), logging.StreamHandler()
+    log = logging.getLogger("coterie")
+    handler = logging.StreamHandler()
     handler.setFormatter(TextFormatter())
     log.addHandler(handler)
     log.setLevel(logging.INFO)
-    log.disabled = log.propagate = False
+    log.disabled = False
+    log.propagate = False
     try:
         serve(client, SystemdNotifier().ready)
     except TakeoverError as error:

@@ -16,5 +16,6 @@ spec = spec_from_file_location(
 )
 assert spec is not None
 assert spec.loader is not None
-sys.modules["coterie"] = module = module_from_spec(spec)
+module = module_from_spec(spec)
+sys.modules["coterie"] = module
 spec.loader.exec_module(module)

@@ -273,7 +273,8 @@ def _repeat(item: Any, supervisor: Supervisor) -> Attempt:
     """Execute the test `item` again with new fixtures, and leave it ready for its teardown."""
     from coterie.sim.app.shrinking import Attempt
 
-    item.stash[SUPERVISOR], item.stash[IS_REPEATED] = supervisor, True
+    item.stash[SUPERVISOR] = supervisor
+    item.stash[IS_REPEATED] = True
     sections, item._report_sections = item._report_sections, []
     try:
         # With the parent as the next item, only the fixtures of this test are torn down.

@@ -90,9 +90,11 @@ def encode(kind: int, fragment: Fragment, *, relative: bool = False) -> bytes:
     indexes: dict[str, int] = {}
     seen = fragment.known
     if relative and seen.baseline is not NO_BASELINE:
-        header, spans = bytes([BASELINE_FORMAT]) + seen.baseline.id, seen.beyond_baseline()
+        header = bytes([BASELINE_FORMAT]) + seen.baseline.id
+        spans = seen.beyond_baseline()
     else:
-        header, spans = _FORMAT_BYTE, seen.spans()
+        header = _FORMAT_BYTE
+        spans = seen.spans()
     known = _flatten_spans(spans, indexes)
     columns = _encode_columns(fragment.entries, indexes)
     key_contexts = [
@@ -134,7 +136,8 @@ def _encode_columns(
         order.sort(key=replicas.__getitem__)
         reorder: Callable[[Any], Any] = itemgetter(*order)
         keys, writes, replicas, counters = map(reorder, (keys, writes, replicas, counters))
-    stamps, payloads = [write[STAMP] for write in writes], [write[PAYLOAD] for write in writes]
+    stamps = [write[STAMP] for write in writes]
+    payloads = [write[PAYLOAD] for write in writes]
     live = _encode_live_dots(replicas, counters, indexes)
     return live, pack_keys(keys), pack_stamps(stamps), pack_payloads(payloads)
 
@@ -305,7 +308,8 @@ def _decode_entries(
     replicas: Iterable[str]
     counters: Iterable[int]
     if len(live) == count:
-        replicas, counters = map(itemgetter(0), live), map(itemgetter(1), live)
+        replicas = map(itemgetter(0), live)
+        counters = map(itemgetter(1), live)
     else:
         replicas = chain.from_iterable(repeat(name, high - low + 1) for name, low, high in live)
         counters = chain.from_iterable(range(low, high + 1) for _, low, high in live)
@@ -483,13 +487,17 @@ def unpack_payloads(column: Any, count: int) -> list[Payload]:
 
 def encode_runs(dots: Iterable[tuple[int, int]]) -> Iterator[int]:
     """Encode sorted (index, counter) pairs as a flat series of (index, low, length - 1) runs."""
-    run_index = low = high = -1
+    run_index = -1
+    low = -1
+    high = -1
     for index, counter in dots:
         if index == run_index and counter == high + 1:
             high = counter
             continue
         if run_index >= 0:
             yield from (run_index, low, high - low)
-        run_index, low, high = index, counter, counter
+        run_index = index
+        low = counter
+        high = counter
     if run_index >= 0:
         yield from (run_index, low, high - low)

@@ -173,7 +173,8 @@ class CausalContext:
 
     def covers(self, other: CausalContext) -> bool:
         """Return whether this set is a superset of `other`."""
-        vector, early = self._vector, other._early
+        vector = self._vector
+        early = other._early
         for replica, seen in other._vector.items():
             if vector.get(replica, 0) < seen and not self.holds(replica, 1, seen):
                 return False
@@ -236,7 +237,8 @@ class CausalContext:
         for replica in self._replicas(other._baseline):
             # Fast path: almost always, neither side has gaps.
             if replica not in self._early and replica not in other._early:
-                known, seen = other.seen(replica), self.seen(replica)
+                known = other.seen(replica)
+                seen = self.seen(replica)
                 if known < seen:
                     yield replica, known + 1, seen
                 continue
@@ -264,7 +266,8 @@ class CausalContext:
         # The intersection of A and B is A - (A - B). A shared baseline is part of the result, so it
         # can be left out of the computation.
         if self._baseline is other._baseline:
-            left, right = self.without_baseline(), other.without_baseline()
+            left = self.without_baseline()
+            right = other.without_baseline()
             return CausalContext(left.beyond(CausalContext(left.beyond(right))), self._baseline)
         return CausalContext(self.beyond(CausalContext(self.beyond(other))))
 
@@ -333,7 +336,8 @@ class CausalContext:
 
     def use_baseline(self, baseline: Baseline) -> bool:
         """Store the same dots relative to `baseline`. Return False if the set does not cover it."""
-        new, old = baseline.vector, self._baseline.vector
+        new = baseline.vector
+        old = self._baseline.vector
         if not all(self.seen(replica) >= seen for replica, seen in _differing(new, old)):
             return False
         self._vector = {
@@ -403,7 +407,8 @@ def _insert(ranges: list[tuple[int, int]], low: int, high: int) -> bool:
         first -= 1
     after = first
     while after < len(ranges) and ranges[after][0] <= high + 1:
-        low, high = min(low, ranges[after][0]), max(high, ranges[after][1])
+        low = min(low, ranges[after][0])
+        high = max(high, ranges[after][1])
         after += 1
     if ranges[first:after] == [(low, high)]:
         return False

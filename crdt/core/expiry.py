@@ -197,7 +197,8 @@ class ExpiryIndex:
 
     def update(self, leaves: Mapping[bytes, Entry], removed_keys: Iterable[bytes]) -> None:
         """Update the schedule after `leaves` were written and `removed_keys` were removed."""
-        entries, deadlines = self._entries, self.deadlines
+        entries = self._entries
+        deadlines = self.deadlines
         payloads = map(itemgetter(PAYLOAD), chain.from_iterable(leaves.values()))
         if not deadlines and EXPIRING_TYPES.isdisjoint(map(type, payloads)):
             return
@@ -326,7 +327,8 @@ class ExpiryIndex:
         The result is None if the key has no write left to hide.
         """
         entries = self._entries
-        entry = updated = entries.get(key, ())
+        entry = entries.get(key, ())
+        updated = entry
         deadlines: list[int] = []
         for index, (stamp, replica, counter, payload) in enumerate(entry):
             if is_expiring(payload):

@@ -33,7 +33,8 @@ class ExpiryQueue:
 
     def add(self, expires_at: int, key: bytes) -> None:
         """Insert a pair unless it is present."""
-        item, chunks = expires_at.to_bytes(TIME_BYTES) + key, self._chunks
+        item = expires_at.to_bytes(TIME_BYTES) + key
+        chunks = self._chunks
         if not chunks:
             chunks.append([item])
             return
@@ -58,7 +59,8 @@ class ExpiryQueue:
 
     def discard(self, expires_at: int, key: bytes) -> None:
         """Remove a pair if it is present."""
-        item, chunks = expires_at.to_bytes(TIME_BYTES) + key, self._chunks
+        item = expires_at.to_bytes(TIME_BYTES) + key
+        chunks = self._chunks
         number = bisect_right(chunks, item, 1, key=_first_item) - 1
         # The slices tolerate a concurrent reader of a standalone value, which also discards items.
         for chunk in chunks[number : number + 1]:
@@ -104,6 +106,7 @@ class ExpiryQueue:
                 wanted = time + prefix
                 yield chunk, bisect_left(chunk, wanted), bisect_right(chunk, wanted, key=head)
             else:
-                due, end = chunk[: bisect_left(chunk, limit)], TIME_BYTES + len(prefix)
+                due = chunk[: bisect_left(chunk, limit)]
+                end = TIME_BYTES + len(prefix)
                 items = [item for item in due if item[TIME_BYTES:end] == prefix]
                 yield items, 0, len(items)

@@ -185,7 +185,8 @@ def add_spans(spans_by_key: dict[bytes, Sequence[Span]], key: bytes, spans: Sequ
         spans_by_key[key] = tuple(spans)
         return
     if not isinstance(existing, list):
-        existing = spans_by_key[key] = list(existing)
+        existing = list(existing)
+        spans_by_key[key] = existing
     last_replica, last_low, _ = existing[-1]
     match spans:
         case []:
@@ -219,7 +220,8 @@ def join_entries(
         dot = dot_of(remote[0])
         if dot not in seen and dot not in extra and (not local or dot_of(local[0]) in known):
             return remote
-    local_dots, remote_dots = [*map(dot_of, local)], [*map(dot_of, remote)]
+    local_dots = [*map(dot_of, local)]
+    remote_dots = [*map(dot_of, remote)]
     kept = [write for write in local if (dot := dot_of(write)) in remote_dots or dot not in known]
     new = [
         write
@@ -254,7 +256,8 @@ def join_fragments(fragments: Iterable[Fragment]) -> Fragment:
                 index = len(contexts)
                 contexts.append(union(fragment.known, key_context.beyond))
             if key in entries:
-                seen, known = contexts[index_by_key[key]], contexts[index]
+                seen = contexts[index_by_key[key]]
+                known = contexts[index]
                 entries[key] = join_entries(entries[key], seen, EMPTY_CONTEXT, entry, known)
                 index = len(contexts)
                 contexts.append(union(seen, known))

@@ -213,7 +213,8 @@ class Kernel:
         change, _ = self._reserve_dots(1, base)
         if extra := self.extra_context_of(key):
             base = BaseContext(self.replica, union(base.context, extra))
-        change.leaves[key] = entry = ((stamp, self.replica, change.first_counter, payload),)
+        entry = ((stamp, self.replica, change.first_counter, payload),)
+        change.leaves[key] = entry
         self._commit(change)
         return entry, change.first_counter, base, replaced
 
@@ -416,7 +417,8 @@ class Kernel:
 
     def _join_complete(self, fragment: Fragment) -> bool:
         changed = False
-        entries, key_contexts = fragment.entries, fragment.key_contexts
+        entries = fragment.entries
+        key_contexts = fragment.key_contexts
         for key in [key for key in self.entries if key not in entries]:
             key_context = key_contexts.get(key, NO_KEY_CONTEXT)
             changed |= self._join_leaf(key, (), key_context, fragment.known)
@@ -495,14 +497,16 @@ class Kernel:
         if keys is None:
             self._joins_since_prune = 0
             keys = list(self.extra_contexts)
-        tested, is_covered = None, False
+        tested = None
+        is_covered = False
         for key in keys:
             extra = self.extra_contexts.get(key)
             if extra is None:
                 continue
             # Keys from the same message share a context object, so test each object only once.
             if extra is not tested:
-                tested, is_covered = extra, self.context.covers(extra)
+                tested = extra
+                is_covered = self.context.covers(extra)
             if is_covered:
                 self._drop_extra(key)
         if not self.extra_contexts:

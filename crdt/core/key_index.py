@@ -367,7 +367,8 @@ class KeyIndex:
     def _update_keys(self, index: Index, changed: Iterable[bytes]) -> None:
         keys = index.keys
         for key in changed:
-            is_indexed, is_visible = key in keys, self._is_visible(key)
+            is_indexed = key in keys
+            is_visible = self._is_visible(key)
             if is_indexed is not is_visible:
                 update = keys.add if is_visible else keys.remove
                 update(key)

@@ -17,8 +17,11 @@ from .errors import CrdtError
 MAX_KEY_BYTES = 4096
 """Maximum size of an encoded key, chosen to fit in a few datagrams."""
 
-STR_TAG, _BYTES_TAG = b"\x01", b"\x02"
-_ZERO, _ESCAPED, _END = b"\x00", b"\x00\xff", b"\x00\x01"
+STR_TAG = b"\x01"
+_BYTES_TAG = b"\x02"
+_ZERO = b"\x00"
+_ESCAPED = b"\x00\xff"
+_END = b"\x00\x01"
 
 
 def encode_key(key: str | bytes) -> bytes:
@@ -47,7 +50,8 @@ def unsupported_key_message(key: object) -> str:
 
 def decode_key(data: bytes) -> str | bytes:
     """Decode an untrusted key. Raises `CrdtError` if it is malformed."""
-    tag, body = data[:1], data[1:]
+    tag = data[:1]
+    body = data[1:]
     if len(data) <= MAX_KEY_BYTES:
         if tag == _BYTES_TAG:
             return body

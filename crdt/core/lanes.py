@@ -85,7 +85,8 @@ class LaneWriter:
 
     def next_shard_dot(self, shard_id: int) -> Dot:
         """Reserve the dot for a write to a shard."""
-        lane = self.last_used_lane = self.lane
+        lane = self.lane
+        self.last_used_lane = lane
         if lane not in self.writer_ids:
             self._writer_id_count += 1
             self.writer_ids[lane] = WriterId(f"{self._replica}.{self._writer_id_count}")

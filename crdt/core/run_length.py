@@ -38,7 +38,8 @@ def decode_runs(data: bytes, max_length: int) -> dict[int, int]:
     start = 0
     numbers = _read_numbers(data)
     for number in numbers:
-        value, end = number - 1, start + next(numbers, 0)
+        value = number - 1
+        end = start + next(numbers, 0)
         if not start < end <= max_length or value > MAX_VALUE:
             raise CrdtError(f"malformed array: the run at index {start} is out of range")
         if value:

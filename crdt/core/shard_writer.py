@@ -37,7 +37,8 @@ class WriterId:
 
     def next_dot(self, shard_id: int) -> Dot:
         """Reserve the dot for a write to a shard."""
-        counter = self.counters[shard_id] = self.counters.get(shard_id, 0) + 1
+        counter = self.counters.get(shard_id, 0) + 1
+        self.counters[shard_id] = counter
         return self.name, counter
 
     def encode(self) -> Value:

@@ -38,7 +38,8 @@ DELETED = msgpack.ExtType(0, b"")
 REMOVED = msgpack.ExtType(1, b"")
 """Sentinel payload of a removal that a store retains next to the key's live writes."""
 
-EXPIRING_EXT_CODE, EXPIRY_BYTES = 2, 6
+EXPIRING_EXT_CODE = 2
+EXPIRY_BYTES = 6
 """The msgpack extension code of an expiring payload, and the size of its expiry time field."""
 
 _new_extension = partial(tuple.__new__, msgpack.ExtType)
@@ -116,7 +117,8 @@ MAX_UNCHECKED_STR_LENGTH = MAX_VALUE_BYTES // 4
 _FIXED_SIZE_TYPES = frozenset((type(None), bool, float))
 _CONTAINERS = (list, dict)
 
-_MIN_INT, _MAX_INT = -(2**63), 2**64 - 1
+_MIN_INT = -(2**63)
+_MAX_INT = 2**64 - 1
 
 
 def normalise(value: Value) -> Value:
@@ -149,7 +151,8 @@ class _BoundedCopier:
 
     def __init__(self, subject: str, limit: int) -> None:
         self._subject = subject
-        self._limit = self._remaining = limit
+        self._limit = limit
+        self._remaining = limit
         self._copies: dict[int, tuple[Value, int, int]] = {}
         """Copied containers by the `id` of the original. Each item holds the copy, the size of its
         contents, and the depth limit under which it was copied.
@@ -267,7 +270,8 @@ def _sorted_items(mapping: dict[Any, Any]) -> list[tuple[str | bytes, Value]]:
     else:
         # The keys are distinct, so the values are never compared.
         return sorted(mapping.items())
-    texts, binaries = {}, {}
+    texts = {}
+    binaries = {}
     for key, item in mapping.items():
         if isinstance(key, bytes):
             binaries[key if type(key) is bytes else bytes.__bytes__(key)] = item
@@ -295,7 +299,8 @@ def check_expiring(payload: Any) -> Expiring | Value:
     if type(payload) is not msgpack.ExtType or payload.code != EXPIRING_EXT_CODE:
         return check_value(payload)
     data = payload.data
-    expires_at, content = int.from_bytes(data[:EXPIRY_BYTES]), data[EXPIRY_BYTES:]
+    expires_at = int.from_bytes(data[:EXPIRY_BYTES])
+    content = data[EXPIRY_BYTES:]
     value = unpack(content) if content else None
     if type(value) in SCALARS and len(content) <= MAX_VALUE_BYTES:
         return expires_at, pack_small(value)

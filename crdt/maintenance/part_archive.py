@@ -79,5 +79,6 @@ def merge_totals(left: Mapping[int, Totals], right: Mapping[int, Totals]) -> dic
 
 @lru_cache(32)
 def _decode_arrays(increments: bytes, decrements: bytes) -> Mapping[int, Totals]:
-    up, down = decode_runs(increments, PARTS_PER_BLOCK), decode_runs(decrements, PARTS_PER_BLOCK)
+    up = decode_runs(increments, PARTS_PER_BLOCK)
+    down = decode_runs(decrements, PARTS_PER_BLOCK)
     return {offset: (up.get(offset, 0), down.get(offset, 0)) for offset in up | down}

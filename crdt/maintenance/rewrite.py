@@ -132,7 +132,8 @@ def plan_rewrite(
     store: Store, key: bytes, live: Leaves, saved: Leaves, *, undelete: bool, overwrite: bool
 ) -> Rewrite:
     """Return the updates that `undelete` and `overwrite` make to the entry `key`."""
-    current, target = content_of(key, live, store.clock), content_of(key, saved, store.clock)
+    current = content_of(key, live, store.clock)
+    target = content_of(key, saved, store.clock)
     if target is None or is_same(current, target) or (current is None and not undelete):
         return Rewrite(current)
     if current is None:
@@ -175,11 +176,14 @@ def _adjust(store: Store, key: bytes, parts: Leaves, target: int) -> Rewrite:
     counter = _scratch_counter(key, parts, store.replica)
     difference = target - counter.value
     if isinstance(counter, GCounter):
-        amount, reason = max(0, difference), "a grow-only counter cannot decrease"
+        amount = max(0, difference)
+        reason = "a grow-only counter cannot decrease"
     elif difference > 0:
-        amount, reason = 0, "raising a bounded counter would create rights"
+        amount = 0
+        reason = "raising a bounded counter would create rights"
     else:
-        amount, reason = max(difference, -counter.rights), "this member has too few rights"
+        amount = max(difference, -counter.rights)
+        reason = "this member has too few rights"
     value = counter.value + amount
     problem = "" if value == target else f"the value is {value} instead of {target}, as {reason}"
     return Rewrite((value,), amount=amount, problem=problem)

@@ -371,7 +371,8 @@ def _dependencies_up_to(replica: str, last: int, context: CausalContext) -> list
 
 def _unite(groups: dict[bytes, list[bytes]], first_key: bytes, second_key: bytes) -> None:
     """Merge the groups that contain the two keys."""
-    larger, smaller = groups[first_key], groups[second_key]
+    larger = groups[first_key]
+    smaller = groups[second_key]
     if larger is smaller:
         return
     if len(larger) < len(smaller):

@@ -23,18 +23,25 @@ def join_simple_leaves(
     draft: Kernel, removals: Mapping[bytes, Entry], fragment: Fragment
 ) -> Fragment:
     """Add the simple leaves of `fragment` to the plan of `draft`, and return the other leaves."""
-    known, key_contexts, plan = fragment.known, fragment.key_contexts, draft._plan
-    entries, extra_contexts = draft.entries, draft.extra_contexts
+    known = fragment.known
+    key_contexts = fragment.key_contexts
+    plan = draft._plan
+    entries = draft.entries
+    extra_contexts = draft.extra_contexts
     remaining: dict[bytes, Entry] = {}
     # The run of consecutive new dots that has not been added to the context yet.
-    writer, first, last = "", 1, 0
+    writer = ""
+    first = 1
+    last = 0
     is_new = False
     for key, entry in fragment.entries.items():
         _, replica, counter, payload = entry[0]
         if replica != writer or counter != last + 1:
             if first <= last:
                 draft.context.add_span(writer, first, last)
-            writer, first, last = replica, counter, counter - 1
+            writer = replica
+            first = counter
+            last = counter - 1
             is_new = counter > draft.context.last(replica)
         local = entries.get(key)
         if (

@@ -118,7 +118,8 @@ class CompactedLog:
 
         The store must have every dot of the context for which the sender has built the delta.
         """
-        kernel, known = self._kernel, parts[-1].known
+        kernel = self._kernel
+        known = parts[-1].known
         # The draft collects the changes to the replica's state, which are then applied at once.
         draft = kernel._draft()
         new_dots = CausalContext(known.beyond(kernel.context))

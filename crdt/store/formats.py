@@ -222,7 +222,8 @@ def read_baseline(data: bytes, hash_record: bytes) -> Baseline:
         return decode_fragment(data).known.as_baseline()
     # In a baseline, each replica has exactly one span, which starts at 1.
     _, replicas, _, spans, *_ = unpack(data[1:])
-    lows, lengths = spans[1::3], spans[2::3]
+    lows = spans[1::3]
+    lengths = spans[2::3]
     vector = dict(zip(replicas, map(add, lows, lengths), strict=True))
     return Baseline(vector, int.from_bytes(hash_record[:16], "big"))
 

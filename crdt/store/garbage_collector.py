@@ -83,7 +83,8 @@ class GarbageCollector:
 
     def truncate(self, stable: CausalContext, *, is_range_syncing: bool) -> bool:
         """Truncate one slice of the `stable` dots, and return whether more work remains."""
-        log, context = self._log, self._kernel.context
+        log = self._log
+        context = self._kernel.context
         self.declared_stable = stable.copy()
         log.batches.mark_stable(stable, context)
         if self._truncate_compacted_log(stable) or self._collect_evicted(stable):
@@ -136,7 +137,8 @@ class GarbageCollector:
 
     def _remove_from_log(self, replica: str, low: int, high: int) -> list[LogEntry]:
         """Truncate the dots of `replica` from `low` to `high`, in memory and on the disk."""
-        removed, batches = self._log.truncate(replica, low, high), self._log.batches
+        removed = self._log.truncate(replica, low, high)
+        batches = self._log.batches
         if batches:
             for _, counter, key in removed:
                 if key in batches and (first := batches.truncate(key, replica, counter)):
@@ -148,7 +150,8 @@ class GarbageCollector:
 
     def evict(self, max_dots: int) -> bool:
         """Evict a slice of the oldest dots in the longest log. Return whether there were any."""
-        kernel, log = self._kernel, self._log
+        kernel = self._kernel
+        log = self._log
         logged = kernel.context.beyond(log.truncated)
         # As in `truncate`, only the dots before a replica's first gap can leave the log.
         spans = [
@@ -181,7 +184,8 @@ class GarbageCollector:
         kernel = self._kernel
         if key in kernel.extra_contexts:
             return True
-        entry, writes = kernel.entries.get(key), self._removals.get(key, ())
+        entry = kernel.entries.get(key)
+        writes = self._removals.get(key, ())
         # If a write has a TTL, `drop_expired` collects the key.
         if entry and (writes or (non_expiring(entry) is entry and not kernel.is_visible(key))):
             writes += entry

@@ -180,7 +180,8 @@ class HiddenWrites:
     def _classify(self, name: HiddenName, key: bytes) -> None:
         """Hide the writes of `key` that the name's bounds cover, and show its other writes."""
         kernel = self._kernel
-        live, kind = kernel.live_writes(key), kernel.schema.leaf_type(key)
+        live = kernel.live_writes(key)
+        kind = kernel.schema.leaf_type(key)
         # `live` includes the hidden writes. A leaf that readers would not see needs no hiding.
         hidden = self._covered(name, key, name.bounds) if live and kind.is_visible(live) else ()
         shown = live
@@ -188,7 +189,8 @@ class HiddenWrites:
             name.keys[key] = None
             if kind is PNCounter:
                 # The concurrent versions of a part only make sense together.
-                hidden, shown = live, ()
+                hidden = live
+                shown = ()
             else:
                 shown = tuple([write for write in live if not is_covered(write, name.bounds)])
         if shown != kernel.entries.get(key, ()):
@@ -204,7 +206,8 @@ class HiddenWrites:
 
     def take_removal(self, prefix: bytes, bounds: Bounds, max_keys: int) -> Removal:
         """Return the removal of the hidden writes within `bounds`, which the caller must apply."""
-        removal, name = Removal(), self.names.get(prefix)
+        removal = Removal()
+        name = self.names.get(prefix)
         if name is None or not bounds:
             return removal
         # Work from the end, because a dict is slow to find its first key after many deletions.

@@ -117,8 +117,11 @@ class LeafHashes:
 
     def hash_leaves(self, count: int) -> None:
         """Rehash up to `count` changed leaves."""
-        entries, leaf_type = self._kernel.entries, self._kernel.schema.leaf_type
-        changed, hashes, range_only = self.changed, self._hashes, self._range_only
+        entries = self._kernel.entries
+        leaf_type = self._kernel.schema.leaf_type
+        changed = self.changed
+        hashes = self._hashes
+        range_only = self._range_only
         has_invisible = bool(self.invisible)
         # Work from the end, because a dict is slow to find its first key after many deletions.
         for _ in range(min(count, len(changed))):

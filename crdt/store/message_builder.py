@@ -151,7 +151,8 @@ class MessageBuilder:
         # In a range sync, most leaves are sent exactly as they are stored, so copy them in bulk.
         entries = dict(zip(keys, map(self._kernel.entries.get, keys, repeat(())), strict=True))
         key_contexts: dict[bytes, KeyContext] = {}
-        removals, extra = self._removals, self._kernel.extra_contexts
+        removals = self._removals
+        extra = self._kernel.extra_contexts
         for key in keys:
             if dots_by_key[key] or key in removals or key in extra or not entries[key]:
                 entries[key], key_context = self._leaf(key, dots_by_key[key])

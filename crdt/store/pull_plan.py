@@ -87,7 +87,8 @@ class PullPlan:
 
     def _scan(self, replica: str, low: int, high: int) -> dict[bytes, None]:
         """Add the dots from `low` to `high` to their keys, and return the keys that had none."""
-        log, first_dots = self._log.get(replica, {}), self._first_dots
+        log = self._log.get(replica, {})
+        first_dots = self._first_dots
         new_keys: dict[bytes, None] = {}
         for counter in range(low, high + 1):
             key = log.get(counter)

@@ -100,7 +100,8 @@ class RangeMerger:
 
         A key with removals or hidden writes gets no hash, so that the peer sends its whole leaf.
         """
-        entries, removals = self._kernel.entries, self._hashes.removals
+        entries = self._kernel.entries
+        removals = self._hashes.removals
         if self.newcomer_keys is None:
             hashes = self._hashes.leaf_hashes(low, high)
         else:
@@ -171,7 +172,8 @@ class RangeMerger:
                 # Most leaves in a range are identical on both sides.
                 continue
             # `beyond` is the peer's extra context for this key.
-            local, beyond = kernel.writes_of(key), key_context.beyond
+            local = kernel.writes_of(key)
+            beyond = key_context.beyond
             self._defer_key(key, local + entry, synced)
             if is_seen(entry, kernel.context):
                 # The peer has no new write, but it may have removed local writes. Only the adopted

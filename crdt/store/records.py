@@ -250,11 +250,13 @@ class StoreRecords:
     def _truncation_records(self) -> Iterator[Record]:
         """Yield the records of the dots that the saved log lacks."""
         store = self._store
-        truncated, evicted = store.update_log.truncated, store.update_log.evicted.dots
+        truncated = store.update_log.truncated
+        evicted = store.update_log.evicted.dots
         batches = store.batches.truncated_batches()
         if self._omitted:
             self._omitted = CausalContext(self._omitted.beyond(truncated))
-            truncated, evicted = union(truncated, self._omitted), union(evicted, self._omitted)
+            truncated = union(truncated, self._omitted)
+            evicted = union(evicted, self._omitted)
             batches = sorted({*batches, *store.batches.latest()})
         is_relative = truncated.baseline is store.context.baseline
         fragment = Fragment({}, truncated, batches=batches)
@@ -269,7 +271,8 @@ class StoreRecords:
         The leaves of a large transfer can then be saved once, in the compact form.
         """
         store = self._store
-        extras, unsaved_ranges = store.extra_contexts, store.range_merger.unsaved_ranges
+        extras = store.extra_contexts
+        unsaved_ranges = store.range_merger.unsaved_ranges
         # The leaves from one message are adjacent, and have the same context object.
         groups: list[Fragment] = []
         leaves: dict[bytes, Entry] = {}
@@ -289,7 +292,8 @@ class StoreRecords:
 
     def _log_records(self) -> Iterable[Record]:
         """Return the changes to the log records. Safe to repeat until `discard` is called."""
-        store, log = self._store, self._log
+        store = self._store
+        log = self._log
         log.truncate(self._to_delete)
         # A leaf record implies the log entry of its write. If the write has been replaced, that
         # entry now needs a record of its own.
@@ -313,7 +317,8 @@ class StoreRecords:
         A range needs a record only until the store's context covers the range's context. This
         method is safe to repeat until `discard` is called.
         """
-        context, range_merger = self._store.context, self._store.range_merger
+        context = self._store.context
+        range_merger = self._store.range_merger
         last_name = next(reversed(self._ranges), RANGE_RECORD)
         last = int.from_bytes(last_name.removeprefix(RANGE_RECORD), "big")
         # Look for obsolete records only after a truncation, not after every write.
@@ -386,7 +391,8 @@ def has_compact_record(store: StoreState, key: bytes) -> bool:
 
     Such a record is about ten times faster to process than an encoded fragment.
     """
-    entry, extra = store.entries.get(key, ()), store.extra_contexts.get(key)
+    entry = store.entries.get(key, ())
+    extra = store.extra_contexts.get(key)
     if len(entry) != 1 or key in store.removals:
         return False
     _, replica, counter, _ = entry[0]

@@ -101,7 +101,8 @@ class SavedLog:
     ) -> None:
         """Add the entries of `log` whose dots have entered `context` since the previous call."""
         for replica, low, high in self._new_spans(context, truncated):
-            keys, entries = log.get(replica, {}), self._entries[replica]
+            keys = log.get(replica, {})
+            entries = self._entries[replica]
             for counter in filter(keys.__contains__, range(low, high + 1)):
                 key = keys[counter]
                 entry = leaves.get(key, ())

@@ -96,7 +96,8 @@ class SavedState:
         """Add an untrusted `range_record`. Must be called before the range's leaves are added."""
         match unpack(record):
             case [bytes(seen), dict(counters)]:
-                known = self.ranges[name] = RangeContext(decode_fragment(seen).known)
+                known = RangeContext(decode_fragment(seen).known)
+                self.ranges[name] = known
                 for replica, numbers in counters.items():
                     dots = zip(repeat(replica), require_ints(numbers))
                     self._range_of.update(dict.fromkeys(dots, known))
@@ -109,7 +110,8 @@ class SavedState:
         if not all(is_compact):
             encoded_fragments = compress(zip(keys, records, strict=True), map(not_, is_compact))
             self._add_fragment_records(dict(encoded_fragments))
-            keys, records = [*compress(keys, is_compact)], [*compress(records, is_compact)]
+            keys = [*compress(keys, is_compact)]
+            records = [*compress(records, is_compact)]
         # The tag byte is also a valid msgpack integer, so each record decodes as two values.
         decoded = unpack_all(records, 2)
         if decoded[::2].count(COMPACT_LEAF_TAG[0]) != len(keys):
@@ -259,7 +261,8 @@ def _repair_log(saved: SavedState, logged: CausalContext) -> None:
                 saved.log.setdefault(replica, {})[counter] = key
                 saved.repaired.setdefault(key, []).append((replica, counter, counter))
     lost = CausalContext(saved.context.beyond(logged))
-    saved.context = context = saved.context.common(logged)
+    context = saved.context.common(logged)
+    saved.context = context
     saved.keys_beyond_context = [
         key for key, entry in saved.entries.items() if not is_seen(entry, context)
     ]

@@ -209,7 +209,9 @@ class TrackingKernel(Kernel):
 
         In a batch, nothing is logged yet, so save the state of the keys for the rollback instead.
         """
-        replica, first, new_dots = self.replica, change.first_counter, change.new_dots
+        replica = self.replica
+        first = change.first_counter
+        new_dots = change.new_dots
         for counter, key in enumerate(change.leaves, first):
             new_dots[key] = ((replica, counter, counter),)
         for counter, key in enumerate(removed_keys, first + len(new_dots)):
@@ -324,7 +326,8 @@ class TrackingKernel(Kernel):
         Returns:
             The key's new writes, `counter`, `base` and `replaced`.
         """
-        base, replica = self._base_context or self._renew_base_context(), self.replica
+        base = self._base_context or self._renew_base_context()
+        replica = self.replica
         log = self.log.get(replica)
         # The fast path handles only an accepted write to a key that has no state besides its leaf
         # and its deadline. A write with a TTL has a deadline already, from `schedule_expiry`.
@@ -362,7 +365,8 @@ class TrackingKernel(Kernel):
             self._report_tracked((key,))
             self.version += 1
             return entry, counter, base, replaced
-        span, queues = (replica, counter, counter), self.queues
+        span = (replica, counter, counter)
+        queues = self.queues
         try:
             # After an interrupt, `complete_pending_change` repeats the write from this tuple, which
             # stands in for a `Change`.

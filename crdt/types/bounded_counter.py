@@ -371,12 +371,14 @@ def _merge_rows(entry: Entry) -> _Row:
     """
     if len(entry) == 1:
         return _Row(*entry[0][PAYLOAD])
-    up = down = 0
+    up = 0
+    down = 0
     totals: dict[str, int] = {}
     # A transfer to the row's writer is an inheritance, because a replica never transfers to itself.
     heirs = [writer for _, writer, _, (_, _, transfers) in entry if writer in dict(transfers)]
     for _, writer, _, (row_up, row_down, transfers) in entry:
-        up, down = max(up, row_up), max(down, row_down)
+        up = max(up, row_up)
+        down = max(down, row_down)
         for recipient, amount in transfers:
             if writer not in heirs or writer == heirs[0] or recipient_of(recipient) != writer:
                 totals[recipient] = max(amount, totals.get(recipient, 0))

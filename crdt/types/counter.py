@@ -30,7 +30,8 @@ replicas must use the same limit, because they reject payloads that exceed it.
 MAX_UNCACHED_PARTS = 8
 """Maximum number of parts that a read adds up. A counter with more parts caches its sums."""
 
-VALUE, MAGNITUDE = 0, 1
+VALUE = 0
+MAGNITUDE = 1
 """The names of two sums: the value, and the total of increments plus decrements."""
 
 Terms = Iterable[tuple[Hashable, int]]
@@ -74,9 +75,11 @@ class Sums:
 
     def update(self, key: bytes) -> None:
         """Update the sums to reflect the current state of the part at `key`."""
-        kind, totals = self._kind, self.totals
+        kind = self._kind
+        totals = self.totals
         name = key[self._prefix_length :]
-        before, after = self._parts.pop(key, ()), self._entries.get(key, ())
+        before = self._parts.pop(key, ())
+        after = self._entries.get(key, ())
         if after and kind.is_visible(after):
             self._parts[key] = after
         else:
@@ -138,7 +141,8 @@ class Counter(Replicated):
         parts = self._parts()
         if isinstance(parts, Sums):
             return parts.totals.get(sum_name, 0)
-        entries, start = self._kernel.entries, len(self._prefix)
+        entries = self._kernel.entries
+        start = len(self._prefix)
         by_part = (self._terms(key[start:], entries.get(key, ())) for key in parts)
         return sum([amount for terms in by_part for name, amount in terms if name == sum_name])
 

@@ -84,7 +84,8 @@ class LWWMap(Replicated, DictMethods[Value]):
 
     @value_mutator()
     def _put_all(self, mapping: dict[Key, Value], ttl: float | timedelta | None) -> Delta:
-        prefix, entries = self._prefix, self._kernel.entries
+        prefix = self._prefix
+        entries = self._kernel.entries
         values = {prefix + encode_key(key): normalise(value) for key, value in mapping.items()}
         if ttl is not None:
             expires_at = expiry_time(ttl, self.clock)
@@ -255,7 +256,8 @@ class LWWMap(Replicated, DictMethods[Value]):
 
     def oldest(self, number: int) -> list[StoredKey]:
         """Return up to `number` of the least recently written keys, oldest first."""
-        entries, prefix = self._kernel.entries, self._prefix
+        entries = self._kernel.entries
+        prefix = self._prefix
         keys = nsmallest(number, self._keys(), key=lambda key: entries[prefix + key][0][STAMP])
         return [decode_key(key) for key in keys]
 
@@ -297,7 +299,9 @@ class LWWMap(Replicated, DictMethods[Value]):
 
     def _entries(self, keys: Iterable[bytes]) -> Iterator[tuple[StoredKey, Value]]:
         """Yield the entries at `keys`, skipping any that have been deleted or have expired."""
-        prefix_length, entries, clock = len(self._prefix), self._kernel.entries, self.clock
+        prefix_length = len(self._prefix)
+        entries = self._kernel.entries
+        clock = self.clock
         for key in keys:
             value = latest_value(entries.get(key, ()), clock)
             if value is not DELETED:

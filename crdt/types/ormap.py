@@ -155,11 +155,13 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
         while maps:
             prefix, parent = maps.pop()
             for key, path in sections(self._kernel.key_index, prefix):
-                name, kind = decode_key(key), TYPES[path[-1]]
+                name = decode_key(key)
+                kind = TYPES[path[-1]]
                 if name in parent:
                     continue
                 if kind is ORMap:
-                    parent[name] = inner = dict[Key, Any]()
+                    inner = dict[Key, Any]()
+                    parent[name] = inner
                     maps.append((path, inner))
                 else:
                     parent[name] = kind.view_of(self._kernel, path, self._root).value

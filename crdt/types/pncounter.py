@@ -105,7 +105,8 @@ class PNCounter(Counter):
     @property
     def value(self) -> int:
         """The sum of the updates that no reset has seen."""
-        parts, entries = self._parts(), self._kernel.entries
+        parts = self._parts()
+        entries = self._kernel.entries
         if isinstance(parts, Sums):
             if parts.taken_over is None:
                 marked = filter(
@@ -141,7 +142,8 @@ class PNCounter(Counter):
         Parts with a takeover mark are skipped, because a member running release 0.3.0 has already
         added them to its own part.
         """
-        kernel, lanes = self._kernel, self._kernel.lanes
+        kernel = self._kernel
+        lanes = self._kernel.lanes
         if lanes is None:
             key = self._prefix + self.replica.encode()
             while self._has_takeover_mark(kernel.entries.get(key, ())):

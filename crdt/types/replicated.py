@@ -103,7 +103,8 @@ class Replicated(Schema, ABC):
         if clock is not None and not isinstance(clock, HybridClock):
             raise TypeError(f"clock must be a HybridClock, not {type(clock).__name__}")
         self._kernel = Kernel(replica, clock or HybridClock(), type(self))
-        self._prefix = self._name_prefix = b""
+        self._prefix = b""
+        self._name_prefix = b""
         self._root = self.KIND, 0
         self._lock = MutationLock()
         self._outermost = None
@@ -148,7 +149,8 @@ class Replicated(Schema, ABC):
 
         Callers first test `timed_names` themselves, so that other names do not pay for a call.
         """
-        kernel, lock = self._kernel, self._lock
+        kernel = self._kernel
+        lock = self._lock
         if (name := kernel.timed_names.get(self._name_prefix)) is None:
             return
         if lock is None:

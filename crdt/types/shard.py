@@ -191,7 +191,8 @@ class Shard(LWWMap):
             # The transfer was cut off, so it describes only the keys that it contains.
             return self.merge_write(fragment)
         kernel = self._kernel
-        entries, before = dict(fragment.entries), dict(kernel.entries)
+        entries = dict(fragment.entries)
+        before = dict(kernel.entries)
         if live is not None:
             # Reconstruct the leaves that the sender omitted, from the local copies of its writes.
             for key, entry in before.items():

@@ -32,7 +32,8 @@ class Node:
     """A peer and the CRDT that Maelstrom's clients update and read."""
 
     def __init__(self, workload: str, name: str, names: list[str]) -> None:
-        self.name, self.names = name, names
+        self.name = name
+        self.names = names
         self.peer = Peer(
             name=name,
             address=self.address(name),
@@ -97,14 +98,16 @@ class Node:
 def main(workload: str) -> None:
     """Drive a node until standard input is closed."""
     node: Node | None = None
-    timeout, rest = None, b""
+    timeout = None
+    rest = b""
     while True:
         if not select([0], [], [], timeout)[0] and node is not None:
             node.peer.wake(time.monotonic_ns())
         elif part := os.read(0, 65536):
             *lines, rest = (rest + part).split(b"\n")
             for message in map(json.loads, lines):
-                source, body = message["src"], message["body"]
+                source = message["src"]
+                body = message["body"]
                 if body["type"] == "init":
                     node = Node(workload, body["node_id"], body["node_ids"])
                 # Join requests that arrive before "init" are dropped. Their senders retry.

@@ -268,7 +268,8 @@ class CacheEntries:
 
     def _next_stamp(self, leaf_key: bytes) -> int:
         """Return an unmarked timestamp for a write that replaces the writes of `leaf_key`."""
-        entry, clock = self._store.entries.get(leaf_key), self._store.clock
+        entry = self._store.entries.get(leaf_key)
+        clock = self._store.clock
         stamp = clock.tick(entry[0][STAMP] if entry else 0)
         # Skip a timestamp that happens to look marked, unless the clock is at its maximum.
         while stamp & ADD_MARK == ADD_MARK and stamp != (later := clock.tick(stamp)):

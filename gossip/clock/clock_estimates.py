@@ -74,12 +74,15 @@ class TrustedTime:
         """Record that cluster time has this `offset`."""
         self.candidate = min(self.candidate, offset)
         if uptime - self.candidate_since >= period:
-            self.offset, self.candidate, self.candidate_since = self.candidate, offset, uptime
+            self.offset = self.candidate
+            self.candidate = offset
+            self.candidate_since = uptime
         elif self.offset is not None:
             self.offset = min(self.offset, offset)
             if is_close(self.candidate, self.offset) and not is_close(self.candidate, offset):
                 # The time has stepped forward, and the period counts from this step.
-                self.candidate, self.candidate_since = offset, uptime
+                self.candidate = offset
+                self.candidate_since = uptime
 
 
 @dataclass(slots=True)

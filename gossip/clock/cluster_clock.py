@@ -166,13 +166,15 @@ class ClusterClock:
 
     def __call__(self) -> int:
         """Return cluster time, in nanoseconds since the Unix epoch."""
-        uptime, wall = self._uptime(), self._wall()
+        uptime = self._uptime()
+        wall = self._wall()
         if (
             abs(wall - uptime - self._local.offset) > MIN_CLOCK_STEP_NS
             or uptime - self._last_read_at > SUSPEND_THRESHOLD_NS
         ):
             uptime, wall = self._detect_step()
-        self._last_read_at, self._local.offset = uptime, wall - uptime
+        self._last_read_at = uptime
+        self._local.offset = wall - uptime
         return wall if self._followed_offset is None else uptime + self._followed_offset
 
     def refresh(self) -> None:
@@ -181,10 +183,14 @@ class ClusterClock:
 
     def _detect_step(self) -> tuple[int, int]:
         """Check for a wall-clock step or a suspend. Return the uptime and the wall-clock time."""
-        before, wall, uptime = self._uptime(), self._wall(), self._uptime()
+        before = self._uptime()
+        wall = self._wall()
+        uptime = self._uptime()
         # Retry if the process was descheduled between the readings, which would look like a step.
         while uptime - before > MIN_CLOCK_STEP_NS // 10:
-            before, wall, uptime = self._uptime(), self._wall(), self._uptime()
+            before = self._uptime()
+            wall = self._wall()
+            uptime = self._uptime()
         offset = wall - uptime
         slept = uptime - self._last_read_at > SUSPEND_THRESHOLD_NS
         if slept or not is_close(offset, self._local.offset):
@@ -195,13 +201,15 @@ class ClusterClock:
         """Follow the local clock at its new `offset`, and sample the other clocks again."""
         self._update_majority_offset()
         self._update_trusted()
-        previous, looks_like_suspend = self._offset, self._looks_like_suspend(offset)
+        previous = self._offset
+        looks_like_suspend = self._looks_like_suspend(offset)
         self._local.on_step(offset, uptime, may_have_missed_suspend=looks_like_suspend)
         self._sample = ClockSample()
         self._followed_offset = None
         if slept:
             self._discount(uptime - self._last_read_at)
-            self._trusted.candidate, self._trusted.candidate_since = offset, uptime
+            self._trusted.candidate = offset
+            self._trusted.candidate_since = uptime
         self._last_read_at = uptime
         self._record_step(previous, slept=slept, may_have_slept=slept or looks_like_suspend)
 
@@ -218,7 +226,8 @@ class ClusterClock:
 
         A virtual machine that resumes after an hour sees this if its uptime stood still.
         """
-        current, majority = self._offset, self._majority_offset
+        current = self._offset
+        majority = self._majority_offset
         was_up_to_date = majority is not None and current >= majority - MIN_CLOCK_STEP_NS
         # A slow clock that steps up to the time it was following has only been corrected.
         is_forward = new_offset > max(self._local.offset, current) + MIN_CLOCK_STEP_NS
@@ -236,7 +245,8 @@ class ClusterClock:
         if slept or not is_close(self._offset, previous_offset):
             self.step_count += 1
             self._update_trusted()
-            at, counter = self._last_read_at, self._next_counter()
+            at = self._last_read_at
+            counter = self._next_counter()
             step = ClockStep(at, counter, previous_offset, slept, may_have_slept, self.step_count)
             self.steps = (*self.steps[-MAX_CLOCK_STEPS:], step)
 
@@ -335,9 +345,11 @@ class ClusterClock:
             return
         latest_first = sorted(self._offsets(), reverse=True)
         majority = expected // 2 + 1
-        inherited, current = self._inherited, self._majority_offset
+        inherited = self._inherited
+        current = self._majority_offset
         if majority <= len(latest_first):
-            self._majority_offset = reached = latest_first[majority - 1]
+            reached = latest_first[majority - 1]
+            self._majority_offset = reached
             self._majority_size = sum(each >= reached - MIN_CLOCK_STEP_NS for each in latest_first)
             self._inherited = None
         elif (
@@ -353,9 +365,11 @@ class ClusterClock:
 
     def _confirmation(self) -> tuple[int, int]:
         """Return the latest time that is known to be confirmed, and by how many clocks."""
-        time, clocks = self.confirmed_time(), self._majority_size
+        time = self.confirmed_time()
+        clocks = self._majority_size
         if self._majority_offset is None and self._inherited is not None:
-            time, clocks = self._last_read_at + self._inherited.offset, self._inherited.clocks
+            time = self._last_read_at + self._inherited.offset
+            clocks = self._inherited.clocks
         return _clamp(time), clocks
 
     def _inherit(self, confirmed_time: int, clocks: int) -> None:
@@ -366,8 +380,10 @@ class ClusterClock:
 
     def save(self) -> SavedClock:
         """Return the state that the next process on this disk passes to `resume`."""
-        confirmation, trusted_time = self._confirmation(), self.trusted_time()
-        now, trusted = self._last_read_at, self._trusted
+        confirmation = self._confirmation()
+        trusted_time = self.trusted_time()
+        now = self._last_read_at
+        trusted = self._trusted
         return SavedClock(
             now,
             _clamp(now + self._local.offset),
@@ -457,7 +473,8 @@ class ClusterClock:
 
     def verify(self, names: Iterable[str]) -> None:
         """Let the next responses of the members `names` decide `verified_time`."""
-        self._unverified, self._verified_offset = {*names}, MAX_TIMESTAMP
+        self._unverified = {*names}
+        self._verified_offset = MAX_TIMESTAMP
 
     def verification_request(self, name: str) -> Reading | None:
         """Return a request for the member `name`, or None if `verify` needs no response from it."""
@@ -494,8 +511,10 @@ class ClusterClock:
 
     def _reading(self, *, request_id: int = 0, response_to: int = 0) -> Reading:
         confirmation = self._confirmation()
-        now, clock = self._last_read_at, self._own_clock
-        wall, stable_for = now + clock.offset, now - clock.stable_since
+        now = self._last_read_at
+        clock = self._own_clock
+        wall = now + clock.offset
+        stable_for = now - clock.stable_since
         return Reading(
             request_id, response_to, wall, stable_for, self._lowest_time(), *confirmation
         )
@@ -503,7 +522,8 @@ class ClusterClock:
     def on_reading(self, name: str, reading: Reading, *, is_voter: bool = True) -> None:
         """Process a clock request or response from the running member `name`."""
         self.refresh()
-        now, known = self._last_read_at, self._sample.clocks.get(name)
+        now = self._last_read_at
+        known = self._sample.clocks.get(name)
         # A request ID encodes the time at which the request was sent.
         rtt = now - self._started_at + 1 - reading.response_to
         stable_since = now - reading.stable_for
@@ -555,7 +575,8 @@ class ClusterClock:
         self._local.on_vote(others, differing, voters, self._last_read_at)
         if self._followed_offset is not None or differing:
             self._update_trusted()
-            previous_offset, median = self._offset, self._median_clock(voters)
+            previous_offset = self._offset
+            median = self._median_clock(voters)
             is_own = is_close(median.offset, self._local.offset)
             self._followed_offset = None if is_own else median.offset
             self._record_step(previous_offset)
@@ -565,7 +586,8 @@ class ClusterClock:
         trusted = [*filter(self._is_trusted_clock, clocks)]
         clocks = sorted(trusted or clocks)
         # Of two middle clocks, prefer the clock that has been stable for clearly longer.
-        low, high = clocks[(len(clocks) - 1) // 2], clocks[len(clocks) // 2]
+        low = clocks[(len(clocks) - 1) // 2]
+        high = clocks[len(clocks) // 2]
         return high if high.stable_since < low.stable_since - 100 * MILLISECOND else low
 
 

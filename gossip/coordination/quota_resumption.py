@@ -116,7 +116,8 @@ class QuotaResumption:
         self._clock = clock
         self._clock_offset: int | None = None
         """Cluster time minus the uptime, as last confirmed by a majority of the clocks."""
-        saved, reservations = persistence.take_quotas(), persistence.quota_reservations()
+        saved = persistence.take_quotas()
+        reservations = persistence.quota_reservations()
         try:
             self._record = QuotaRecord(*unpack(saved, tuples=True)) if saved else None
             """The record that this process has yet to resume."""
@@ -140,8 +141,10 @@ class QuotaResumption:
 
     def save(self) -> None:
         """Give up this process's quotas and its vote, and save them for the next process."""
-        me, names = self._membership.me, self._quotas.names
-        record, self._record = self._usable_record(), None
+        me = self._membership.me
+        names = self._quotas.names
+        record = self._usable_record()
+        self._record = None
         if self._found is not None and not names:
             # A process without `expected`, such as one that recovers shards, has never voted.
             self._persistence.save_quotas(pack(self._found))
@@ -170,7 +173,8 @@ class QuotaResumption:
 
     def _usable_record(self) -> QuotaRecord | None:
         """Return the pending record, unless the name or the expected members have changed."""
-        record, settings = self._record, (self._membership.me.name, self._quotas.names)
+        record = self._record
+        settings = (self._membership.me.name, self._quotas.names)
         return record if record and (record.name, record.expected) == settings else None
 
     def missing_acceptors(self) -> list[str]:
@@ -214,7 +218,8 @@ class QuotaResumption:
 
     def _send_reservation(self, record: QuotaRecord, acceptor: Claim, now: int) -> None:
         replicas = [*(replica for replica, _, _ in record.processes[1:]), self._quotas.replica]
-        body, deadline = pack([record.name, record.epoch, replicas]), now + RESERVATION_TIMEOUT_NS
+        body = pack([record.name, record.epoch, replicas])
+        deadline = now + RESERVATION_TIMEOUT_NS
         on_response = partial(self._on_response, acceptor)
         self._rpc.call(acceptor, RpcKind.QUOTA_RESERVATION, body, deadline, now, on_response)
 

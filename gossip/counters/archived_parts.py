@@ -93,7 +93,8 @@ class ArchivedParts:
         # the archive, a scan of all keys finds the parts that the store had before. Of the scanned
         # keys, `on_keys_changed` adds those of archived lanes to `unchecked_parts`.
         if self._has_new_lane and not self._unscanned_keys:
-            self._unscanned_keys, self._has_new_lane = [*self._store.entries], False
+            self._unscanned_keys = [*self._store.entries]
+            self._has_new_lane = False
         if self._unscanned_keys:
             self._writer.on_keys_changed(self._unscanned_keys[-MAX_SCANNED_KEYS_PER_SLICE:])
             del self._unscanned_keys[-MAX_SCANNED_KEYS_PER_SLICE:]

@@ -53,7 +53,8 @@ class ErasedParts:
     def _on_record(self, part: str | bytes) -> None:
         if not isinstance(part, str):
             return
-        lane, erased = lane_of(part.encode()), self._writer.erased
+        lane = lane_of(part.encode())
+        erased = self._writer.erased
         known = erased.get(lane, {}).get(part)
         versions = (parse_totals(value) for _, value in self._map.versions(part))
         totals = max(filter(None, versions), default=None)

@@ -70,7 +70,8 @@ from coterie.gossip.support.internal_maps import InternalMaps
 from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.wire.rpc_kinds import RpcKind
 
-YES, NO = b"\x01", b""
+YES = b"\x01"
+NO = b""
 
 LANE_TIMEOUT_NS = SECOND // 2
 """Maximum time by which waiting for a lane delays readiness or application startup."""
@@ -225,7 +226,8 @@ class Lanes:
     def _check_ownership(self) -> None:
         """Take or give up the lanes in `_unchecked`, according to their records."""
         for lane in [*self._unchecked]:
-            record, takeover = self._records.get(lane), self._takeovers.get(lane)
+            record = self._records.get(lane)
+            takeover = self._takeovers.get(lane)
             if record is None or record.owner != self._store.replica:
                 # The lane is parked, belongs to another process, or has competing records.
                 self._takeovers.pop(lane, None)
@@ -380,7 +382,8 @@ class Lanes:
     def start_acquiring(self, now: int) -> None:
         """Begin to acquire a lane, now that this process has caught up. Later calls do nothing."""
         if not self._is_caught_up:
-            self._is_caught_up = self.is_acquiring = True
+            self._is_caught_up = True
+            self.is_acquiring = True
             self.run_pending(now)
             if self.is_acquiring:
                 self._timers.set("stop waiting", now + LANE_TIMEOUT_NS, self._stop_waiting)
@@ -425,7 +428,8 @@ class Lanes:
 
     def _next_member_to_ask(self) -> Claim | None:
         """Return the member to ask for a lane, which may be this member."""
-        me, directories = self._membership.me, self._members_by_directory()
+        me = self._membership.me
+        directories = self._members_by_directory()
         members = [directories[self._records[lane].acceptors[0]] for lane in self._available()]
         if me in members:
             return me
@@ -516,7 +520,8 @@ class Lanes:
         """
         self._check_ownership()
         self._reuse_lane_after_short_run()
-        me, lanes = self._membership.me, [*self._owned]
+        me = self._membership.me
+        lanes = [*self._owned]
         # The default lane is worth passing on only if this process is writing in it.
         if self.writer.lane == self.writer.last_used_lane == self._default_lane:
             lanes.append(self._default_lane)
@@ -554,7 +559,8 @@ class Lanes:
         lanes = [lane for lane in self._available() if self._records[lane].acceptors[0] == own]
         if not lanes:
             return False
-        lane, record = lanes[0], self._records[lanes[0]]
+        lane = lanes[0]
+        record = self._records[lanes[0]]
         self._write(lane, record._replace(owner=self._store.replica))
         dot, _ = self._map.versions(lane)[0]
         self._takeovers[lane] = PendingTakeover(dot, {*record.acceptors})

@@ -17,7 +17,8 @@ from coterie.gossip.rpc import Responder, Rpc
 from coterie.gossip.timing import MILLISECOND
 from coterie.gossip.wire.rpc_kinds import RpcKind
 
-ACCEPTED, REJECTED = b"\x01", b""
+ACCEPTED = b"\x01"
+REJECTED = b""
 
 CONCURRENT_OFFERS = 3
 """How many members receive an offer at the same time, so that a slow member causes no delay."""

@@ -78,7 +78,8 @@ class Keyring(NamedTuple):
         return data
 
     def _fields_to_encode(self) -> tuple[object, ...]:
-        members, expulsions = sorted(self.members), sorted(self.expulsions)
+        members = sorted(self.members)
+        expulsions = sorted(self.expulsions)
         return self.secrets, self.version, self.author, members, expulsions, self.closed
 
     def encode(self) -> bytes:

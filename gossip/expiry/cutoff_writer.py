@@ -40,7 +40,8 @@ class CutoffWriter:
         """Keep the next local writes to `name` from expiring with a deadline that has passed."""
         if (state := self._names.expired.get(name)) is None:
             return
-        latest, replica = state.cutoffs.get(state.expired_at), self._store.replica
+        latest = state.cutoffs.get(state.expired_at)
+        replica = self._store.replica
         if latest is None or (latest.is_final and replica in latest.resumed):
             # No cutoff applies, or an earlier local write has already updated the cutoff.
             return

@@ -70,7 +70,8 @@ def merge_cutoffs(cutoffs: Iterable[Cutoff]) -> Cutoffs:
     """Merge the cutoffs with the same time. An irrevocable cutoff absorbs all earlier cutoffs."""
     merged: Cutoffs = {}
     for cutoff in sorted(cutoffs, key=lambda cutoff: cutoff.time):
-        time, combined = cutoff.time, cutoff
+        time = cutoff.time
+        combined = cutoff
         if (other := merged.get(time)) is not None:
             combined = Cutoff(
                 max(cutoff.deadline, other.deadline),

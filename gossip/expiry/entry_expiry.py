@@ -166,7 +166,8 @@ class EntryExpiry:
 
     def on_verifying(self) -> None:
         """Record the inherited writes, just before the call of `ClusterClock.verify`."""
-        self._inherited_writes, self._is_verifying = self._store.context.copy(), True
+        self._inherited_writes = self._store.context.copy()
+        self._is_verifying = True
 
     def _on_verified(self, now: int) -> None:
         """Try again to drop the keys that expired before the time could be confirmed."""
@@ -196,7 +197,8 @@ class EntryExpiry:
 
     def _set_timer(self, now: int) -> None:
         expiries = self._store.expiries
-        expires_at = self._scheduled_expiry = expiries.next_expiry_ns
+        expires_at = expiries.next_expiry_ns
+        self._scheduled_expiry = expires_at
         delays = [0] if self._store.queues.newly_expired else []
         if expires_at is not None:
             delays.append(expires_at - self._clock())
@@ -216,7 +218,8 @@ class EntryExpiry:
         if self._clock.steps is not self._handled_steps:
             self._on_clock_step(now)
             return
-        store, max_keys = self._store, MAX_EXPIRED_KEYS_PER_SLICE * self._pacer.slices
+        store = self._store
+        max_keys = MAX_EXPIRED_KEYS_PER_SLICE * self._pacer.slices
         store.expiries.hide(max_keys)
         # Keep the index up to date, or the next read would have to process all hidden keys.
         store.key_index.advance()

@@ -83,9 +83,11 @@ class ExpiryCommands:
         """Cancel the expiry of `name`, and delete its data. Raise `KeyError` if it has none."""
         if name.startswith(INTERNAL):
             raise KeyError(name)
-        store, prefix = self._store, data_prefix(name)
+        store = self._store
+        prefix = data_prefix(name)
         has_deadline = self._current(name) is not None
-        visible, hidden = [*store.keys(prefix)], self._hidden.keys(prefix)
+        visible = [*store.keys(prefix)]
+        hidden = self._hidden.keys(prefix)
         store.remove(visible + hidden)
         if has_deadline or hidden:
             self._write(name, None)

@@ -79,7 +79,8 @@ class ExpiryRaces:
         """Return whether `name` has just expired between a local write and a call to `ttl`."""
         if name not in self._queried:
             return False
-        store, prefix = self._store, data_prefix(name)
+        store = self._store
+        prefix = data_prefix(name)
         counters = self.unscheduled[name] if name in self.unscheduled else self._expired[name][1]
         log = store.log.get(store.replica, {})
         logged = (log[counter] for counter in counters if counter in log)

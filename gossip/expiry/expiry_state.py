@@ -63,7 +63,9 @@ class ExpiredName:
 
     def on_published(self, cutoffs: Cutoffs, leaves: tuple[Entry, Entry]) -> None:
         """Record that the store now has `cutoffs`, which include the unpublished ones."""
-        self.cutoffs, self.unpublished, self.barrier = cutoffs, [], None
+        self.cutoffs = cutoffs
+        self.unpublished = []
+        self.barrier = None
         self.deadlines_leaf, self.cutoffs_leaf = leaves
 
 

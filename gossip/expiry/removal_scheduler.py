@@ -107,7 +107,8 @@ class RemovalScheduler:
 
     def schedule(self, name: str, now: int) -> None:
         """Queue the next step for the expired `name`, whose state may have changed."""
-        state, prefix = self._names.expired[name], data_prefix(name)
+        state = self._names.expired[name]
+        prefix = data_prefix(name)
         self._update_grace_period(name, state, now)
         if state.barrier is None:
             self._unstable.pop(name, None)
@@ -138,7 +139,9 @@ class RemovalScheduler:
         """Take the steps that are due, up to the budget of one slice."""
         self._release_stable_names(now)
         self._keep_stability_advancing()
-        budget, store, names = MAX_EXPIRED_KEYS_PER_SLICE, self._store, self._names
+        budget = MAX_EXPIRED_KEYS_PER_SLICE
+        store = self._store
+        names = self._names
         while budget > 0 and (name := self._next_steps.pop_due(now)) is not None:
             step_budget = budget
             # Looking at a name costs as much as removing this many keys.

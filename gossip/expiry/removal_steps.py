@@ -105,7 +105,8 @@ class RemovalSteps:
         Cutoffs usually outlast their writes, or a member could lose them first and show the writes
         again. A batch prevents that too, and saves a round of updates.
         """
-        state, prefix = self._names.expired[name], data_prefix(name)
+        state = self._names.expired[name]
+        prefix = data_prefix(name)
         hidden = self._hidden.names.get(prefix)
         if (
             state.remaining

@@ -58,14 +58,16 @@ class SavedDeadlines:
 
         `saved_at` is a time by which the whole state had been saved, if that is known.
         """
-        live, now = Deadlines(self._target), self._target.clock.current_time()
+        live = Deadlines(self._target)
+        now = self._target.clock.current_time()
         overdue: defaultdict[bytes, list[Write]] = defaultdict(list)
         for key, entry in fragment.entries.items() if self._deadlines else ():
             saved = self._deadlines.get(prefix := first_component(key))
             if saved and due_at(saved[0]) <= now:
                 overdue[prefix] += entry
         for prefix, writes in overdue.items():
-            name, saved = str(decode_key(split(prefix)[0])), self._deadlines[prefix]
+            name = str(decode_key(split(prefix)[0]))
+            saved = self._deadlines[prefix]
             time = saved[0][PAYLOAD]
             # The target may have extended or cancelled the saved deadline, and then keeps the data.
             is_known = time in (*live.cutoffs(name), *(w[PAYLOAD] for w in live.writes(name)))

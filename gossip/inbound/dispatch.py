@@ -119,7 +119,8 @@ class Dispatcher:
         """Limits indirect admission requests separately, so they never displace indirect probes."""
 
         admission_relay = AdmissionRelay(shared, replication, readiness_check)
-        range_sync, baselines = replication.range_sync_client, replication.baselines
+        range_sync = replication.range_sync_client
+        baselines = replication.baselines
         self._handlers: dict[type, Handler] = {
             # Failure detection.
             wire.Probe: probes.on_probe,

@@ -123,9 +123,11 @@ class AdmissionResponder:
 
     def on_indirect_request(self, request: IndirectAdmissionRequest, sender: str) -> None:
         """Respond to `request` through the relay `sender`."""
-        relay, me = self._membership.get(sender), self._membership.me
+        relay = self._membership.get(sender)
+        me = self._membership.me
         if relay is not None:
-            requester, epoch = request.requester, request.requester_epoch
+            requester = request.requester
+            epoch = request.requester_epoch
             status = self._status_of(self._membership.get(requester), epoch)
             admission = self._build_admission(status, request.known_hash)
             # The requester could not fetch the list of missing members through the relay.

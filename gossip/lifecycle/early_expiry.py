@@ -61,11 +61,9 @@ class EarlyExpiry:
 
         Probes would take seconds to tell, and every restart of another member discards its report.
         """
-        store, membership, stability = (
-            self.store,
-            self.shared.membership,
-            self.replication.stability,
-        )
+        store = self.store
+        membership = self.shared.membership
+        stability = self.replication.stability
         stability.truncate(now)
         # The first member removes the names, and every member collects the inherited removals.
         has_work = store.queues.unlogged_keys or (store.hidden.names and membership.is_first())
@@ -76,7 +74,8 @@ class EarlyExpiry:
 
     def _verify_clocks(self) -> None:
         """Read the clocks of all running members at once, if any data may have expired."""
-        expiries, membership = self.store.expiries, self.shared.membership
+        expiries = self.store.expiries
+        membership = self.shared.membership
         if not membership.me.is_observer and (
             expiries.hidden
             or expiries.has_due(self.clock())
@@ -100,10 +99,12 @@ class EarlyExpiry:
 
     def before_leave(self, now: int) -> None:
         """Free what can be freed without waiting. Names and shards need the other members."""
-        membership, pacer = self.shared.membership, self.shared.pacer
+        membership = self.shared.membership
+        pacer = self.shared.pacer
         if not has_disk(membership.me.extensions) or self.store.in_batch:
             return
-        is_alone, name_expiry = not membership.others(), self.replication.name_expiry
+        is_alone = not membership.others()
+        name_expiry = self.replication.name_expiry
         if is_alone:
             # A member whose seeds do not respond may not have become ready yet.
             self._verify_clocks()

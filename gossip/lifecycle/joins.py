@@ -167,7 +167,8 @@ class JoinHandler:
         The sender is a conflicting member, a clone, or this process itself if its own address is
         among the seeds.
         """
-        me, source = self._membership.me, origin.reply_to.address
+        me = self._membership.me
+        source = origin.reply_to.address
         rival = next(sender_claims(datagram), None)
         has_other_key = rival is not None and rival.key != me.key
         is_from_clone = rival is not None and is_clone(rival, me)

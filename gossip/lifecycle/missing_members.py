@@ -123,7 +123,8 @@ class MissingMembers:
 
     def _ages(self, now: int) -> dict[str, int]:
         """Return for how long each member has been missing."""
-        membership, reap_after = self._membership, self._shared.timing.reap_after
+        membership = self._membership
+        reap_after = self._shared.timing.reap_after
         ages = dict.fromkeys(map(_age_key, self._expired), reap_after)
         for claim in (*membership.failed(), *membership.absent()):
             # A claim without a timer must not count as expired.
@@ -171,7 +172,8 @@ class MissingMembers:
     ) -> None:
         entries = []
         for claim in self._claims():
-            is_expected, remaining = self._is_expected(claim), self._remaining(claim, now)
+            is_expected = self._is_expected(claim)
+            remaining = self._remaining(claim, now)
             entries.append((encode_claim(claim), int(is_expected), remaining))
         respond(msgpack.packb(entries), now)
 
@@ -195,7 +197,8 @@ class MissingMembers:
             # After a name conflict, this member may have the name that the source had.
             if source and source.state.running and source.name != self._membership.me.name:
                 on_response = partial(self._on_response, list_hash)
-                deadline, max_deadline = now + FETCH_TIMEOUT_NS, now + MAX_FETCH_NS
+                deadline = now + FETCH_TIMEOUT_NS
+                max_deadline = now + MAX_FETCH_NS
                 self._rpc.call(
                     source, RpcKind.MISSING_MEMBERS, b"", deadline, now, on_response, max_deadline
                 )

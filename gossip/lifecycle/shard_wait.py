@@ -16,7 +16,8 @@ from .handoff import Handoff
 
 def should_wait_for_shards(handoff: Handoff, rebalancer: Rebalancer, now: int) -> bool:
     """Return whether to extend the handoff of shards beyond its deadline."""
-    progress, may_store = rebalancer.leave_progress, partial(_may_store_shards, rebalancer)
+    progress = rebalancer.leave_progress
+    may_store = partial(_may_store_shards, rebalancer)
     rebalancer.placement.refresh()
     if not handoff.may_extend(now) or not progress.has_transferable_replicas():
         return False

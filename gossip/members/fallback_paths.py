@@ -162,7 +162,8 @@ class FallbackPaths:
         self._outbox.effects[-1] = DirectTransmit(datagram, address)
 
     def _on_outcome(self, trial: Trial, outcome: Outcome, now: int) -> None:
-        member, name = trial.member, trial.member.name
+        member = trial.member
+        name = trial.member.name
         source = self._candidates.pop(name)
         if outcome is Outcome.BROKEN and self._is_current(member):
             self._add(member, source, now)

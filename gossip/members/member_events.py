@@ -47,5 +47,6 @@ def event_type_for(previous: Claim | None, claim: Claim) -> type[MemberEvent] | 
 
 def _has_new_inline_tags(previous: Claim, claim: Claim) -> bool:
     """Return whether `claim` changes the inline tags. Large tags emit an event once fetched."""
-    before, after = (previous.tags, previous.tags_hash), (claim.tags, claim.tags_hash)
+    before = (previous.tags, previous.tags_hash)
+    after = (claim.tags, claim.tags_hash)
     return before != after and not claim.tags_hash

@@ -60,7 +60,8 @@ class TagSync:
         self._timers.set("announce", now, self._announce)
 
     def _announce(self, _: int) -> None:
-        me, pending = self._membership.me, self._pending_tags
+        me = self._membership.me
+        pending = self._pending_tags
         self._pending_tags = None
         announced = self._membership.tags.tags_of(me)
         if pending is not None and pending != announced and me.state is State.ALIVE:

@@ -192,7 +192,8 @@ class Broadcasts:
 
     def time_until_capacity(self, now: int) -> int:
         """Return the nanoseconds until the next event can be published, which is usually 0."""
-        in_flight, interval = self._in_flight, self._timing.gossip_interval
+        in_flight = self._in_flight
+        interval = self._timing.gossip_interval
         acked = self._bursts.acked_through(now)
         while in_flight:
             oldest = in_flight[0]
@@ -288,8 +289,10 @@ class Broadcasts:
             name: ReceiverStart(process, first)
             for name, (process, _) in self._stream_starts.items()
         }
-        old, me = self._own, self._membership.me
-        self._own = own = EventStream(me.epoch, old.next, old.highest)
+        old = self._own
+        me = self._membership.me
+        own = EventStream(me.epoch, old.next, old.highest)
+        self._own = own
         for sequence in old.retained.irange(first):
             event = decode_sequenced(old.retained[sequence])
             event = event._replace(origin=me.name, epoch=me.epoch)
@@ -335,7 +338,8 @@ class Broadcasts:
     def _tick(self, now: int) -> None:
         """Gossip queued events, send `HighWaterMarks` to a member, and acknowledge bursts."""
         self._renumber(self._membership.me.epoch, now)
-        others, transmit_queue = self._membership.others(), self._outbox.transmit_queue
+        others = self._membership.others()
+        transmit_queue = self._outbox.transmit_queue
         chosen = self._random.sample(others, min(self._timing.gossip_fanout, len(others)))
         for other in chosen[:1]:
             # The marks must not overtake the events, so they take the same queue.
@@ -364,7 +368,8 @@ class Broadcasts:
 
     def _send_burst_ack(self, name: str) -> None:
         """Send origin `name` a cumulative ack for the events delivered so far."""
-        origin, stream = self._membership.get(name), self._streams.get(name)
+        origin = self._membership.get(name)
+        stream = self._streams.get(name)
         if origin is not None and stream is not None and stream.next and stream.next > 1:
             self._outbox.send(origin, encode_user_message(BurstAck(stream.epoch, stream.next - 1)))
 
@@ -468,7 +473,8 @@ class Broadcasts:
             return None
         self._repair.stop(origin.name)
         dropped_parts = self._reassembler.drop(origin.name)
-        stream = self._streams[origin.name] = EventStream(epoch, replica=replica)
+        stream = EventStream(epoch, replica=replica)
+        self._streams[origin.name] = stream
         if previous is not None:
             self._retained_bytes -= previous.retained_bytes
             # If the stream continues, it must repeat a partial event from the first part.
@@ -514,7 +520,8 @@ class Broadcasts:
         """Report `event`, or else that `stream` has skipped to its next number."""
         if not self.is_relay:
             return
-        process, skipped_to = stream.replica or stream.epoch, (stream.next or 1) - 1
+        process = stream.replica or stream.epoch
+        skipped_to = (stream.next or 1) - 1
         entry = StreamEntry(process, stream.epoch, skipped_to, stream.first_owed)
         if isinstance(event, Broadcast):
             entry = entry._replace(

@@ -160,7 +160,8 @@ class Bursts:
 
     def _next_batch(self) -> list[bytes]:
         """Return as many unsent frames as fit in a datagram, and mark them as sent."""
-        own, capacity = self._own(), self._outbox.max_fragment_bytes + FRAME_OVERHEAD
+        own = self._own()
+        capacity = self._outbox.max_fragment_bytes + FRAME_OVERHEAD
         batch: list[bytes] = []
         while not self.is_idle:
             frame = own.retained[self.sent + 1]

@@ -53,7 +53,8 @@ class CoordinateClient:
         self._published = self._vivaldi.coordinate
         self._frame = encode_position(self._published)
         self._revision = 0
-        self._acks = self._measurements = 0
+        self._acks = 0
+        self._measurements = 0
         self._next_allowed_ack = -MAX_COORDINATE_BURST * ACKS_PER_COORDINATE
         """Index of the first ack that may carry the coordinate. This implements a token bucket, in
         which the distance to `_acks` is the unused budget.

@@ -78,7 +78,8 @@ class ProbeOrder:
             start = bisect_right(names, own, key=_position)
             self._ring = names[start:] + names[:start]
             return
-        before, after = dict.fromkeys(self._ring), dict.fromkeys(names)
+        before = dict.fromkeys(self._ring)
+        after = dict.fromkeys(names)
         self._ring = names
         self._waiting = [name for name in self._waiting if name in after]
         for name in names:

@@ -69,7 +69,8 @@ class AckServer:
 
     def on_request(self, request: WriteAckRequest, sender: Claim, now: int) -> None:
         """Respond to `request`, now or when its updates have arrived."""
-        store, updates = self._store, CausalContext()
+        store = self._store
+        updates = CausalContext()
         if request.other_dots:
             updates.merge(decode_fragment(store, request.other_dots).known)
         if request.first <= request.last:

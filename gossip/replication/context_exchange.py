@@ -91,7 +91,8 @@ class ContextExchange:
             local: This member's hash, which the caller has just computed.
             now: The current time.
         """
-        store, data_hash = self._store, self._data_hash
+        store = self._store
+        data_hash = self._data_hash
         if store.range_merger.progress is not None:
             # The member is reachable, so it can continue a range sync that has lost its server.
             self._range_sync.resume(member.name, now)

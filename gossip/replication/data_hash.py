@@ -76,7 +76,8 @@ class DataHash:
             even_uncommitted: Include the leaf digest although a commit is pending. The result must
                 not be sent in a probe.
         """
-        store, committed = self._store, self._commits.committed_context
+        store = self._store
+        committed = self._commits.committed_context
         if store.version != self._version or committed is not self._committed:
             self._refresh(committed)
         if self.uncommitted and not even_uncommitted:
@@ -99,4 +100,5 @@ class DataHash:
             self._context_digest = blake2b(fingerprint, digest_size=CONTEXT_HASH_BYTES).digest()
             self.context_copy = None
         self.uncommitted = [] if committed is None else [*store.context.beyond(committed)]
-        self._version, self._committed = store.version, committed
+        self._version = store.version
+        self._committed = committed

@@ -60,7 +60,8 @@ class Departures:
         member was absent. An erasure that waited after every leave could time out while workers
         are recycled constantly.
         """
-        membership, ends_at = self._shared.membership, now + self._shared.timing.leave_timeout
+        membership = self._shared.membership
+        ends_at = now + self._shared.timing.leave_timeout
         for name in absent:
             claim = membership.last_claim(name)
             if claim is None or not has_disk(claim.extensions):

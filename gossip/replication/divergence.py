@@ -82,7 +82,8 @@ class DivergenceRepair:
 
     def on_range_sync_done(self, name: str, now: int) -> None:
         """Warn the operator if the range sync with the member `name` has repaired any value."""
-        member, repairs = self._membership.get(name), self._store.range_merger.repaired
+        member = self._membership.get(name)
+        repairs = self._store.range_merger.repaired
         if repairs > self._reported_repairs and member is not None:
             self._warnings.warn("repaired", now, member.address, member.name)
         self._reported_repairs = repairs

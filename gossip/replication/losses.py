@@ -41,7 +41,8 @@ class Losses:
 
     def report(self, name: str) -> None:
         """Record that data was lost with the member `name`."""
-        self._unpublished[name] = self._unlogged[name] = None
+        self._unpublished[name] = None
+        self._unlogged[name] = None
         self._shared.work.add("losses")
 
     def dismiss(self, name: str) -> bool:

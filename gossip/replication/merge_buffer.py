@@ -59,7 +59,9 @@ class MergeBuffer:
                 return
 
     def _try_merge(self, received: Received) -> Outcome:
-        store, fragment, sender = self._store, received.fragment, received.short_context_of
+        store = self._store
+        fragment = received.fragment
+        sender = received.short_context_of
         # The checks must not see the uncommitted writes of a batch.
         store.abort_open_batch()
         if sender is not None and is_missing_dependencies(store, fragment, sender):

@@ -76,7 +76,8 @@ class MemberProgress:
         if self.reported is None:
             return None
         if self._covered_report is self.reported or local.covers(self.reported):
-            self._covered_report, self._pending_report = self.reported, None
+            self._covered_report = self.reported
+            self._pending_report = None
         elif self._pending_report is None:
             self._pending_report = self.reported
         elif local.covers(self._pending_report):
@@ -85,7 +86,8 @@ class MemberProgress:
 
     def discard_earlier_reports(self) -> None:
         """Make `latest_report_within` wait until the local context covers `reported`."""
-        self._covered_report = self._pending_report = None
+        self._covered_report = None
+        self._pending_report = None
 
 
 class Exchanges(Protocol):
@@ -170,7 +172,8 @@ class ProgressTracker:
 
     def accepts_short_context(self, member: Claim) -> bool:
         """Return whether the running `member` can merge a push that has a short context."""
-        store, evicted = self._store, self._store.update_log.evicted
+        store = self._store
+        evicted = self._store.update_log.evicted
         # Truncation waits for all running members, so only a range sync or an eviction can change a
         # True result.
         if self._unlogged_version != (

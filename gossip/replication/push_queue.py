@@ -35,7 +35,8 @@ class PushQueue:
 
     def collect(self) -> DotsByKey:
         """Move the store's latest updates to the queue, and return them."""
-        updates, unsent = self._store.take_unsent(), self.unsent
+        updates = self._store.take_unsent()
+        unsent = self.unsent
         if unsent:
             for key, spans in updates.items():
                 unsent[key] = unsent.get(key, ()) + spans
@@ -57,7 +58,8 @@ class PushQueue:
 
     def take(self, keys: list[bytes]) -> DotsByKey:
         """Remove and return `keys`, and all keys that unsent batches tie to them."""
-        store, unsent = self._store, self.unsent
+        store = self._store
+        unsent = self.unsent
         taken = dict(zip(keys, map(unsent.pop, keys), strict=True))
         unchecked = taken
         completed: set[Span] = set()

@@ -83,7 +83,9 @@ class EntryPlanner:
 
         `is_protected` returns whether the removal of some live writes needs `allow_removals`.
         """
-        name, clock, options = name_of(key), self._store.clock, self._options
+        name = name_of(key)
+        clock = self._store.clock
+        options = self._options
         live, saved, merged = self._unexpired_leaves(key, leaves)
         if options.only is not None and (saved or merged != live):
             tally.found.add(name)
@@ -104,7 +106,9 @@ class EntryPlanner:
 
     def plan_rewrite(self, key: bytes, current: Leaves, saved: Leaves) -> Rewrite:
         """Plan the writes that turn the `current` leaves of an entry back into the `saved` ones."""
-        store, undelete, overwrite = self._store, self._options.undelete, self._options.overwrite
+        store = self._store
+        undelete = self._options.undelete
+        overwrite = self._options.overwrite
         has_expired = self._deadlines.has_saved_expired(name_of(key)) or (
             key in saved and all(is_expired(write[PAYLOAD], store.clock) for write in saved[key])
         )
@@ -126,7 +130,8 @@ class EntryPlanner:
         merged = self._saved_expiry.unexpired(key, merged)
         # Leave out the writes that have expired according to this member.
         if (hidden := self._store.hidden.names.get(first_component(key))) is not None:
-            live, merged = uncovered(live, hidden.bounds), uncovered(merged, hidden.bounds)
+            live = uncovered(live, hidden.bounds)
+            merged = uncovered(merged, hidden.bounds)
         return live, saved, merged
 
     def _preview_rewrite(self, key: bytes, merged: Leaves, saved: Leaves, tally: Tally) -> Content:
@@ -149,7 +154,8 @@ def _lost_writes(key: bytes, live: Leaves, merged: Leaves, *, is_lost_whole: boo
     """
     kind = leaf_type(key)
     if kind in COUNTER_TYPES:
-        live, merged = visible_parts(kind, live), visible_parts(kind, merged)
+        live = visible_parts(kind, live)
+        merged = visible_parts(kind, merged)
     lost_leaves = (
         writes
         for leaf, writes in live.items()

@@ -95,7 +95,8 @@ class Provenance:
             # Old releases recorded no imports, so some of `here.ran` may really have run there.
             here = without_unrecorded_imports(here, there, members, ahead)
             self.source = source_without_manifest(here, there, members, ahead)
-        self._here, self._there = here, there
+        self._here = here
+        self._there = there
 
         self._new_imports = self._find_new_imports()
         current_members = [member for member in members if member.state is not LEFT]
@@ -119,7 +120,8 @@ class Provenance:
         )
 
     def _is_write_protected(self, writer: str, counter: int, backup_context: CausalContext) -> bool:
-        here, there = self._here, self._there
+        here = self._here
+        there = self._there
         is_from_copy = self.source is Source.COPY
         # A writer is a replica ID of fixed length, with up to two suffixes. A sharded write has the
         # first suffix. A restore of selected names adds the second, which the backup therefore
@@ -149,14 +151,17 @@ class Provenance:
     @cached_property
     def _has_replaced_backup_cluster(self) -> bool:
         """Whether the backup is from a lost cluster that an earlier restore took over."""
-        here, there = self._here, self._there
+        here = self._here
+        there = self._there
         # The lost cluster cannot know the replicas of its replacement. Only a copy can know them.
         return not there.ran.isdisjoint(here.taken_over) and not there.knows_any(here.ran)
 
     # What to record for later restores.
 
     def _find_new_imports(self) -> Imports:
-        here, there, new = self._here, self._there, Imports()
+        here = self._here
+        there = self._there
+        new = Imports()
         if not self.is_own:
             new.replicas = there.known - here.known
         # A takeover extends to the processes that appear only in the lost cluster's later backups.

@@ -149,7 +149,8 @@ class StoreRestore:
                 low = high
 
     def _join_leaf(self, key: bytes, chunk: Fragment) -> LeafVersions:
-        live, saved = self._store.writes_of(key), chunk.entries.get(key, ())
+        live = self._store.writes_of(key)
+        saved = chunk.entries.get(key, ())
         if not self._is_restored(key, saved):
             return LeafVersions(key, live, saved=(), merged=live)
         saved_extra = chunk.key_contexts.get(key, NO_KEY_CONTEXT).beyond

@@ -74,6 +74,7 @@ class Tally:
 
     def add_problem(self, name: str, reason: str) -> None:
         """Record that something under `name` cannot be brought back."""
-        problems, problem = self.report.problems, f"cannot fully restore {name!r}: {reason}"
+        problems = self.report.problems
+        problem = f"cannot fully restore {name!r}: {reason}"
         if len(problems) <= MAX_PROBLEMS and problem not in problems:
             problems.append(problem if len(problems) < MAX_PROBLEMS else "more problems omitted")

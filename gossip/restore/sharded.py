@@ -86,7 +86,8 @@ class ShardPlanner:
         `skipped` has the keys to leave alone: values that might be unpickled, if the caller is not
         trusted to write them.
         """
-        options, now = self._options, self._store.clock.current_time()
+        options = self._options
+        now = self._store.clock.current_time()
         is_selective = options.only is not None
         # The skipped dots stay out of the context, so that a trusted caller can restore them later.
         gaps = union(*(dots(saved.entries[key]) for key in skipped))
@@ -102,13 +103,15 @@ class ShardPlanner:
             if key in skipped or (is_selective and _prefix_of(key) not in self._names):
                 continue
             name = self._names.get(_prefix_of(key), UNNAMED_MAP)
-            current, old = entries.pop(key, ()), saved.entries.get(key, ())
+            current = entries.pop(key, ())
+            old = saved.entries.get(key, ())
             if merged := join.join(key, current, old):
                 entries[key] = merged
             if old or merged != current:
                 is_affected = True
                 tally.found.add(name)
-            before, after = _content_of(current, now), _content_of(merged, now)
+            before = _content_of(current, now)
+            after = _content_of(merged, now)
             in_backup = after if old == merged else _content_of(old, now)
             if before and not after and self._provenance.is_protected(current[:1], saved.known):
                 tally.protected[name] += 1

@@ -41,7 +41,8 @@ class Departures:
 
     def update(self) -> None:
         """Compare the running participants with those of the previous call."""
-        running, announcements = self._placement.running, self._placement.announcements
+        running = self._placement.running
+        announcements = self._placement.announcements
         inventories = {name: announcements.inventory_of(name) for name in running}
         for name, inventory in self._diskless.items():
             if name not in running or inventories[name].epoch != inventory.epoch:

@@ -59,7 +59,8 @@ class Selection:
 
     def has(self, key: bytes) -> bool:
         """Return whether the entry with the full key `key` is selected."""
-        prefix, selectors = key[:MAP_PREFIX_BYTES], self._selectors
+        prefix = key[:MAP_PREFIX_BYTES]
+        selectors = self._selectors
         if prefix not in self._prefixes:
             return EVERYTHING in selectors
         return prefix in selectors or _key_selector(key) in selectors

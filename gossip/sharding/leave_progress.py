@@ -33,7 +33,8 @@ class LeaveProgress:
         """Record that the members `names`, which stay, have all data of `version` of `replica`."""
         running = self._placement.running
         if confirmers := {name: running[name].epoch for name in names if name in running}:
-            replica.confirmed_version, replica.confirmed_by = version, confirmers
+            replica.confirmed_version = version
+            replica.confirmed_by = confirmers
 
     def _is_confirmed(self, replica: ShardReplica) -> bool:
         """Return whether a member has confirmed `replica`, and has not failed since.
@@ -53,7 +54,8 @@ class LeaveProgress:
 
     def is_on_all_holders(self, shard_id: int) -> bool:
         """Return whether the current holders of a shard have all confirmed the local replica."""
-        placement, replica = self._placement, self._replicas.by_shard[shard_id]
+        placement = self._placement
+        replica = self._replicas.by_shard[shard_id]
         holders = placement.holders(shard_id)
         return (
             bool(holders)
@@ -103,7 +105,8 @@ class LeaveProgress:
 
         Members that are leaving too count only if no member stays.
         """
-        placement, me = self._placement, self._membership.me.name
+        placement = self._placement
+        me = self._membership.me.name
         placement.refresh()
         self._replicas.measure()
         staying = placement.sites.keys()

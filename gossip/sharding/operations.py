@@ -54,7 +54,8 @@ def apply(operation: Operation, value: bytes, expected: bytes, current: bytes | 
     if operation == Operation.REPLACE:
         replaced = Outcome(result=True, value=value, keeps_expiry=True)
         return replaced if current == expected else NOT_APPLIED
-    number, amount = None if current is None else unpack(current), unpack(value)
+    number = None if current is None else unpack(current)
+    amount = unpack(value)
     if type(number) is not int or type(amount) is not int or number + amount not in INTEGERS:
         return Outcome(None)
     return Outcome(number + amount, pack(number + amount), keeps_expiry=True)

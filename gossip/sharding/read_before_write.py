@@ -142,7 +142,8 @@ class ReadBeforeWrite:
             read.latest = max(read.latest, found, key=_stamp)
             read.has_complete_response |= found.authority >= AUTHORITATIVE
             # `HAS_OWN_WRITES`, the highest authority, means that the replica has seen `local_dot`.
-            has_seen_local_write, has_key = found.authority == HAS_OWN_WRITES, found.stamp > 0
+            has_seen_local_write = found.authority == HAS_OWN_WRITES
+            has_key = found.stamp > 0
             read.is_removed |= has_seen_local_write and not has_key
         if read.pending.pop(name, None) is not None and not read.pending:
             self._finish(read, now)

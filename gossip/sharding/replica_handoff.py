@@ -43,7 +43,8 @@ class ReplicaHandoff:
         self, shard_id: int, replica: ShardReplica, round_: Round, is_leaving: bool
     ) -> None:
         """Drop a replica once every holder has all its data and is not handing off the shard."""
-        holders, reports = self._placement.holders(shard_id), round_.reports[shard_id]
+        holders = self._placement.holders(shard_id)
+        reports = round_.reports[shard_id]
         self._record_handoff_match(shard_id, replica, round_)
         staying = [name for name, report in reports.items() if not report.flags & HANDING_OFF]
         has_all = {name for name in staying if reports[name].flags & HAS_ALL}

@@ -206,7 +206,8 @@ class ReplicaLookup:
         poll = Poll(self._waiting, pending_responses=len(claims))
         self._waiting = []
         self._next_poll_at = now + self._poll_interval()
-        request, deadline = [RequestType.LIST_REPLICAS], now + self._poll_timeout()
+        request = [RequestType.LIST_REPLICAS]
+        deadline = now + self._poll_timeout()
         for claim in claims:
             on_response = partial(self._on_poll_response, poll, _process_id(claim))
             self._requests.send(claim.name, request, _parse_shard_set, deadline, on_response, now)

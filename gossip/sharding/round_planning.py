@@ -71,7 +71,8 @@ class RoundPlanner:
 
     def add_candidates(self, shard_ids: Iterable[int]) -> None:
         """Mark `shard_ids` as unsettled, and all local shards if the placement has changed."""
-        placement, replicas = self._placement, self._replicas
+        placement = self._placement
+        replicas = self._replicas
         held = placement.assigned_shards(self._membership.me.name)
         inputs = held, placement.ranking_version, placement.participants_hash
         if self._planned_for != inputs:
@@ -124,8 +125,11 @@ class RoundPlanner:
     def _plan_held_shards(
         self, garbage: dict[int, Garbage], is_leaving: bool, now: int
     ) -> dict[int, list[str]]:
-        placement, replicas, me = self._placement, self._replicas, self._membership.me.name
-        held, others = placement.assigned_shards(me), self._other_participants()
+        placement = self._placement
+        replicas = self._replicas
+        me = self._membership.me.name
+        held = placement.assigned_shards(me)
+        others = self._other_participants()
         membership_key = self._membership_key(placement.absent())
         retry_blocked = self._take_blocked_retry(membership_key, is_leaving, now)
         repairs = self._take_due_repairs(now)
@@ -153,7 +157,9 @@ class RoundPlanner:
     def _plan_handoffs(
         self, garbage: dict[int, Garbage], is_leaving: bool, now: int
     ) -> dict[int, list[str]]:
-        placement, replicas, progress = self._placement, self._replicas, self._leave_progress
+        placement = self._placement
+        replicas = self._replicas
+        progress = self._leave_progress
         held = placement.assigned_shards(self._membership.me.name)
         endangered = {*progress.endangered_shards()} if is_leaving else ()
         # A leaving member keeps these replicas as spares, so their handoff ends without a drop.
@@ -215,8 +221,10 @@ class RoundPlanner:
         `is_endangered` means that this member leaves, and no member that stays has confirmed the
         data.
         """
-        placement, replica = self._placement, self._replicas.by_shard[shard_id]
-        holders, me = placement.holders(shard_id), self._membership.me.name
+        placement = self._placement
+        replica = self._replicas.by_shard[shard_id]
+        holders = placement.holders(shard_id)
+        me = self._membership.me.name
         complete = [name for name in placement.complete_replica_members(shard_id) if name != me]
         # If all holders have caught up, their confirmations can finish the handoff.
         if holders and {*complete}.issuperset(holders):
@@ -242,7 +250,8 @@ class RoundPlanner:
 
     def _take_blocked_retry(self, membership_key: bytes, is_leaving: bool, now: int) -> bool:
         """Return whether this round retries the blocked replicas, and if so, back off."""
-        retry, inputs = self._blocked_retry, (self._placement.version, membership_key)
+        retry = self._blocked_retry
+        inputs = (self._placement.version, membership_key)
         if inputs == retry.inputs and now < retry.at and not is_leaving:
             return False
         delay = retry.backoff if inputs == retry.inputs else ROUND_INTERVAL_NS

@@ -135,5 +135,6 @@ class SnapshotRequests:
         def on_response(response: R | None, _: int) -> None:
             on_done(None if response is None else to_result(response))
 
-        deadline, hard_deadline = now + rpc_timeout(self._membership), now + MAX_TRANSFER_NS
+        deadline = now + rpc_timeout(self._membership)
+        hard_deadline = now + MAX_TRANSFER_NS
         self._requests.send(name, request, parse, deadline, on_response, now, hard_deadline)

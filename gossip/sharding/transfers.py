@@ -135,11 +135,13 @@ class Transfers:
         self._send_next(now)
 
     def _send_next(self, now: int) -> None:
-        stored, moves = self._replicas.by_shard, self.moves
+        stored = self._replicas.by_shard
+        moves = self.moves
         self.is_active = bool(moves)
         if not moves:
             return
-        name, is_push = moves[0].name, moves[0].is_push
+        name = moves[0].name
+        is_push = moves[0].is_push
         batch: list[Move] = []
         while moves and len(batch) < MAX_TRANSFER_SHARDS:
             if moves[0].name != name or moves[0].is_push != is_push:
@@ -159,7 +161,8 @@ class Transfers:
             batch = []
         parse = partial(parse_fetched, {move.shard for move in batch})
         on_response = partial(self._on_response, name, batch)
-        deadline, hard_deadline = now + rpc_timeout(self._membership), now + MAX_TRANSFER_NS
+        deadline = now + rpc_timeout(self._membership)
+        hard_deadline = now + MAX_TRANSFER_NS
         self._requests.send(name, request, parse, deadline, on_response, now, hard_deadline)
 
     def _on_response(

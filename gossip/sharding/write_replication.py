@@ -131,7 +131,9 @@ class WriteReplicator:
         now: int,
     ) -> None:
         """Send `leaf`, the encoded entry that `request` has written, to the other replicas."""
-        placement, shard, me = self._placement, request.shard, self._membership.me.name
+        placement = self._placement
+        shard = request.shard
+        me = self._membership.me.name
         dot = self._replicas.by_shard[shard].shard.last_dot(request.key)
         names = [name for name in placement.write_targets(shard) if name != me]
         job = ReplicationJob(request, dot, leaf, applied, origin, names)
@@ -143,7 +145,8 @@ class WriteReplicator:
         """Return `count` members that have not been sent the write, on other hosts if possible."""
         if count <= 0:
             return []
-        placement, me = self._placement, self._membership.me.name
+        placement = self._placement
+        me = self._membership.me.name
         running = placement.running
         sent = [
             name for name, (epoch, _) in job.attempts.items() if placement.has_epoch(name, epoch)
@@ -271,7 +274,8 @@ class WriteReplicator:
 
     def _awaits_complete_replica(self, job: ReplicationJob) -> bool:
         """Return whether no complete replica has confirmed the write, although one is likely to."""
-        placement, shard = self._placement, job.request.shard
+        placement = self._placement
+        shard = job.request.shard
         if self._replicas.is_complete(shard):
             return False
         alive = filter(placement.is_alive, job.attempts)

@@ -27,11 +27,13 @@ class TimerScope:
 
     def set(self, key: Hashable, at: int, action: Action) -> None:
         """Schedule `action` for time `at` (ns), replacing any timer with the same `key`."""
-        timers, key = self._timers, (self._owner, key)
+        timers = self._timers
+        key = (self._owner, key)
         timers.sequence += 1
         timers.has_new = True
         is_moved = key in timers._live
-        timers._live[key] = timer = (at, timers.sequence, key, action)
+        timer = (at, timers.sequence, key, action)
+        timers._live[key] = timer
         heappush(timers._heap, timer)
         if is_moved:
             timers._drop_stale()
@@ -81,7 +83,8 @@ class Timers(TimerScope):
             _, sequence, key, action = self._heap[0]
             if sequence <= self.sequence_before_step:
                 return
-            self._live[key] = moved = (now, sequence, key, action)
+            moved = (now, sequence, key, action)
+            self._live[key] = moved
             heappush(self._heap, moved)
             self._drop_stale()
 
@@ -95,7 +98,8 @@ class Timers(TimerScope):
 
     def _drop_stale(self) -> None:
         """Pop stale entries from the top, and rebuild the heap if most entries are stale."""
-        heap, live = self._heap, self._live
+        heap = self._heap
+        live = self._live
         size = len(heap)
         if size > 64 and size > 64 + 4 * len(live):
             heap[:] = live.values()

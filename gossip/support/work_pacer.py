@@ -47,7 +47,8 @@ class WorkPacer:
         """The store's version at the latest `end_wakeup`. While it is current and the member is
         idle, the caller may skip `begin_wakeup` and `end_wakeup`.
         """
-        self._counted_writes = self._counted_merges = 0
+        self._counted_writes = 0
+        self._counted_merges = 0
         """The store's totals of local writes and merged updates at the latest `end_wakeup`."""
         self._extra_updates = 0
         self._unindexed_updates = 0
@@ -98,8 +99,8 @@ class WorkPacer:
         granted more slices in each wakeup than in the one before.
         """
         store = self._store
-        self._counted_writes, self._counted_merges = (
-            store.last_counter,
-            store.update_log.merged_updates,
-        )
-        self.slices, self._extra_updates, self.counted_version = 1, 0, store.version
+        self._counted_writes = store.last_counter
+        self._counted_merges = store.update_log.merged_updates
+        self.slices = 1
+        self._extra_updates = 0
+        self.counted_version = store.version

@@ -43,7 +43,8 @@ def is_same_host(local: str, remote: str) -> bool:
     """Return whether the IP address `remote` seems to be on the host that advertises `local`."""
     if local == remote:
         return True
-    local_ip, remote_ip = _parse_ip(local), _parse_ip(remote)
+    local_ip = _parse_ip(local)
+    remote_ip = _parse_ip(remote)
     ignored_bits = max(0, remote_ip.max_prefixlen - HOST_PREFIX_BITS)
     return remote_ip.is_loopback or int(local_ip) >> ignored_bits == int(remote_ip) >> ignored_bits
 
@@ -62,7 +63,8 @@ class PathMtu:
         """The total span of the recent transfers that exceeded `span`, minus that of the probes."""
         self._probe_span = 0
         """The size of the unacknowledged probe, or 0."""
-        self._probed_at = self._retry_at = 0
+        self._probed_at = 0
+        self._retry_at = 0
         self._retry_interval = MIN_RETRY_INTERVAL_NS
 
     def on_queued(self, span: int) -> None:
@@ -90,7 +92,8 @@ class PathMtu:
         span = self._probe_span
         if not span or sequence != self.probe_sequence or now - self._probed_at > MAX_PROBE_RTT_NS:
             return False
-        self._probe_span = self._retry_at = 0
+        self._probe_span = 0
+        self._retry_at = 0
         self.on_delivered(span)
         # The data that caused this probe may justify the next size too.
         demand, self._demand = self._demand, 0

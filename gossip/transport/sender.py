@@ -120,7 +120,8 @@ class Sender:
         transmit: Callable[[list[OutgoingDatagram]], None],
         counts: Counter[str],
     ) -> None:
-        self.name, self.epoch = name, epoch
+        self.name = name
+        self.epoch = epoch
         self.queue = SendQueue()
         self.congestion = CongestionController()
         self.path = PathMtu()
@@ -151,7 +152,8 @@ class Sender:
         self._in_flight: OrderedDict[int, SentDatagram] = OrderedDict()
         self._lost: OrderedDict[int, SentDatagram] = OrderedDict()
         self._highest_acked = first
-        self._latest_rtt = self._reorder_window = 0
+        self._latest_rtt = 0
+        self._reorder_window = 0
         self._timer_base = 0
         """The time from which the retransmission timeout runs."""
 
@@ -241,7 +243,8 @@ class Sender:
         return bool(self.queue.frames) or self._has_stream_data()
 
     def _has_stream_data(self) -> bool:
-        lost, segments = self._to_retransmit, self._segments
+        lost = self._to_retransmit
+        segments = self._segments
         while lost and lost[0] not in segments:
             heappop(lost)
         if lost:
@@ -264,7 +267,8 @@ class Sender:
 
     def _send_run(self, now: int) -> None:
         """Send one new segment of a transfer, and as many more as congestion control allows."""
-        transfer, congestion = self.queue.take_turn(), self.congestion
+        transfer = self.queue.take_turn()
+        congestion = self.congestion
         rtt = self._rtt.smoothed(self.name) or 0
         # A path that is slow or congested has a small window, and so gets small datagrams.
         max_span = 1 if self.timeouts else min(self.path.span, congestion.window // self._capacity)
@@ -276,7 +280,8 @@ class Sender:
         size = 0
         while transfer.unsent_bytes and (room := oldest + MAX_STREAM_SPAN - self._position) > 0:
             position = self._position + 1
-            segment = self._segments[position] = transfer.take(min(max_span, room))
+            segment = transfer.take(min(max_span, room))
+            self._segments[position] = segment
             segment.transmissions = 1
             self._position += segment.span
             size += self._send(segment.frames, now, position, position - oldest, segment.span)
@@ -350,7 +355,8 @@ class Sender:
         if not acked and not late:
             return
         self.timeouts = 0
-        self._timer_base = self.acked_at = now
+        self._timer_base = now
+        self.acked_at = now
         newest = acked.get(ack.highest) or late.get(ack.highest)
         if newest is not None and not newest.may_delay_ack and newest.sent_at not in blocked_period:
             self._sample_rtt(newest.sent_at, now)
@@ -483,7 +489,8 @@ class Sender:
         self._segments.clear()
         self._to_retransmit.clear()
         self._in_flight.clear()
-        self.bytes_in_flight = self.timeouts = 0
+        self.bytes_in_flight = 0
+        self.timeouts = 0
 
 
 def _take_acked(records: dict[int, SentDatagram], ack: SegmentAck) -> dict[int, SentDatagram]:

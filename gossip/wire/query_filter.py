@@ -104,7 +104,8 @@ def glob_match(pattern: str, text: str) -> bool:
     end = len(text) - len(last)
     if end < len(first) or not (_matches(first, text[: len(first)]) and _matches(last, text[end:])):
         return False
-    at, inner = len(first), text[:end]
+    at = len(first)
+    inner = text[:end]
     for part in between:
         found = _find(part, inner, at)
         if found < 0:

@@ -134,12 +134,14 @@ class CommitScheduler:
         self._outbox.effects += self._persistence.take_effects(self._store)
         if self._has_own_writes:
             self._next_burst_commit_at = now + BURST_COMMIT_INTERVAL_NS
-        self._has_own_writes, self._commit_at = False, None
+        self._has_own_writes = False
+        self._commit_at = None
         self._timers.stop("commit")
         self._next_coalesce_at = now + COALESCE_INTERVAL_NS
 
     def _is_due(self, now: int) -> bool:
-        persistence, store = self._persistence, self._store
+        persistence = self._persistence
+        store = self._store
         if persistence.is_commit_requested or persistence.pending or persistence.waiters:
             return True
         is_overdue = self._commit_at is not None and now >= self._commit_at

@@ -89,7 +89,8 @@ class ComponentRunner:
     def run_pending_work(self, now: int) -> None:
         """Run the work that components have deferred, and send the local writes."""
         components = self.components
-        store, work = components.store, components.work
+        store = components.store
+        work = components.work
         # The store cannot schedule work itself, so look at what it has recorded.
         if store.queues.changed_internal_keys:
             work.add("internal maps")

@@ -182,7 +182,8 @@ class Components:
 
     def _create_identity(self, options: PeerOptions) -> tuple[Claim, Identity]:
         """Load or generate this member's keys, and return its first claim and its signing key."""
-        persistence, entropy = self.persistence, options.entropy
+        persistence = self.persistence
+        entropy = options.entropy
         identity = Identity(persistence.identity(entropy, options.key_seed))
         name = options.name
         epoch = persistence.next_epoch(options.wall(), entropy)
@@ -212,7 +213,8 @@ class Components:
         return me, identity
 
     def _create_store(self, me: Claim, options: PeerOptions) -> None:
-        self.store = store = Store(replica_name(me.extensions), HybridClock(options.wall))
+        store = Store(replica_name(me.extensions), HybridClock(options.wall))
+        self.store = store
         # The driver serializes all access to the peer, so the store needs no lock of its own.
         store.disable_lock()
         self.persistence.begin_replica(store.replica, me.name)
@@ -296,7 +298,9 @@ class Components:
         )
 
     def _create_replication(self) -> None:
-        shared, store, maps = self.shared, self.store, self.maps
+        shared = self.shared
+        store = self.store
+        maps = self.maps
         self.absences = Absences(shared, maps, self.clock, self.persistence)
         self.failure_notices = FailureNotices(shared, store, maps, self.clock)
         self.losses = Losses(shared, store, maps)
@@ -337,7 +341,9 @@ class Components:
         )
 
     def _create_coordination(self, options: PeerOptions) -> None:
-        shared, store, maps = self.shared, self.store, self.maps
+        shared = self.shared
+        store = self.store
+        maps = self.maps
         self.ownership = Ownership(self.membership)
         self.cache_arbiter = CacheArbiter(
             shared, store, self.replication, self.rpc, self.ownership.best
@@ -372,7 +378,9 @@ class Components:
         )
 
     def _create_sharding(self) -> None:
-        shared, store, persistence = self.shared, self.store, self.persistence
+        shared = self.shared
+        store = self.store
+        persistence = self.persistence
         announcements = Announcements(
             shared,
             self.maps,
@@ -381,7 +389,8 @@ class Components:
             self.keys.has_expelled,
             self.absences.is_gone,
         )
-        self.placement = placement = StartupPlacement(shared, announcements)
+        placement = StartupPlacement(shared, announcements)
+        self.placement = placement
         requests = ShardRequests(shared, placement, self.rpc, self.drops, persistence.when_durable)
         save_shard = persistence.save_shard if persistence.is_durable else None
         replicas = ShardReplicas(store.replica, store.clock, save_shard, self.lanes.writer)

@@ -116,7 +116,8 @@ async def restore_backup(
     # This raises if the node is an observer, such as a script, that has reached no full member.
     require_service(peer, "restore a backup")
     has_caught_up = peer.has_caught_up
-    tally, skipped = Tally(), values.skipped + shards.skipped
+    tally = Tally()
+    skipped = values.skipped + shards.skipped
     await run(values.preview(known_members(peer), tally))
     await shards.preview(values.provenance, tally)
     if options.only is not None and not skipped and (unknown := options.only - tally.found):
@@ -143,7 +144,8 @@ async def _merge_store(
     calls: ShardCalls, values: StoreRestore, on_progress: Callable[[], None]
 ) -> None:
     peer = calls.active_peer()
-    merge, ranges = peer.begin_restore(), values.merged_ranges()
+    merge = peer.begin_restore()
+    ranges = values.merged_ranges()
     # The merge cannot begin during a range sync, which is a download from another member.
     while not merge.begin():
         await trio.sleep(RANGE_SYNC_POLL_SECONDS)

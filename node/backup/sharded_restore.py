@@ -155,7 +155,8 @@ class ShardRestore:
         peer = self._calls.active_peer()
         await self._wait_until(lambda: peer.has_caught_up)
         planner = ShardPlanner(peer.store, self._options, provenance, self._names)
-        reader, remaining = SnapshotReader(self._calls, is_partial=False), dict(self._positions)
+        reader = SnapshotReader(self._calls, is_partial=False)
+        remaining = dict(self._positions)
         try:
             await reader.survey(remaining)
             while remaining:
@@ -242,7 +243,9 @@ class ShardRestore:
                     size += plan.size()
                 if size > MAX_TRANSFER_BYTES or len(snapshots) == MAX_TRANSFER_SHARDS:
                     await self._apply_batch(snapshots, writes)
-                    snapshots, writes, size = {}, [], 0
+                    snapshots = {}
+                    writes = []
+                    size = 0
         await self._apply_batch(snapshots, writes)
         await self._wait_for_complete_replicas()
 

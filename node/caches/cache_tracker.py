@@ -86,8 +86,10 @@ class CacheTracker:
     def __init__(self, node: NodeContext, open_sharded: Callable[[str], ShardedMap[bytes]]) -> None:
         self._node = node
         self._open_sharded = open_sharded
-        self._peer = peer = node.started_peer()
-        self._store, self._shards = peer.store, peer.rebalancer.replicas
+        peer = node.started_peer()
+        self._peer = peer
+        self._store = peer.store
+        self._shards = peer.rebalancer.replicas
         self._caches: dict[tuple[str, bool], CacheUsage] = {}
         """The caches, by their name and by whether they are sharded."""
         self._by_prefix: dict[bytes, CacheUsage] = {}
@@ -392,7 +394,8 @@ class ReadReports:
         """Send a report whenever there are keys and the bandwidth allows it."""
         while True:
             await self._has_keys.wait()
-            keys, size = sorted(self._keys), self._bytes
+            keys = sorted(self._keys)
+            size = self._bytes
             self._keys, self._bytes, self._has_keys = set(), 0, trio.Event()
             names = self._node.started_peer().roster.running()
             if not names:

@@ -51,10 +51,16 @@ class CacheUsage:
     """Indexes the live entries of a cache. All keys are full keys, which start with `prefix`."""
 
     def __init__(self, name: str, prefix: bytes, *, is_sharded: bool) -> None:
-        self.name, self.prefix, self.is_sharded = name, prefix, is_sharded
+        self.name = name
+        self.prefix = prefix
+        self.is_sharded = is_sharded
         self.max_entries: int | None = None
         self.max_bytes: int | None = None
-        self.entries = self.bytes = self.hits = self.misses = self.evictions = 0
+        self.entries = 0
+        self.bytes = 0
+        self.hits = 0
+        self.misses = 0
+        self.evictions = 0
         self._uses = 0
         """A logical clock, which advances whenever an entry becomes the most recently used."""
         self.queues: list[OrderedDict[bytes, int]] = [OrderedDict() for _ in Protection]

@@ -37,7 +37,8 @@ DEFAULT_MAX_ENTRIES = 10_000
 MAX_EVICTIONS = 50
 """Maximum number of entries that one insertion evicts. This takes a few milliseconds."""
 
-DEFAULT_CULL, MAX_DEFAULT_EVICTIONS = 3, 10
+DEFAULT_CULL = 3
+MAX_DEFAULT_EVICTIONS = 10
 """A lower maximum for the default of `cull`. Losing a third of a small cache would cost hits."""
 
 KEYS_PER_SLICE = 1000
@@ -105,7 +106,8 @@ class ReplicatedCache:
         """Return the value of `key` like `get`, and count a hit or a miss."""
         value = self._entries.get(key)
         keys = () if value is None else (key,)
-        tracker, is_sharded = self._runtime.cache_tracker, False
+        tracker = self._runtime.cache_tracker
+        is_sharded = False
         tracker.record_reads(self._name, is_sharded, keys, len(keys), not keys)
         return value
 
@@ -311,7 +313,8 @@ class ReplicatedCache:
         Storing a total twice is harmless, so this member stores it even without a response. Call
         this in the node's thread.
         """
-        replica, entries = self._store.replica, self._entries
+        replica = self._store.replica
+        entries = self._entries
         lock = _increment_locks.setdefault((replica, entries.leaf_key(key)), trio.Lock())
         with trio.move_on_after(ARBITER_TIMEOUT_SECONDS) as timeout:
             async with lock:
@@ -332,7 +335,8 @@ class ReplicatedCache:
         return self.increase(key, by)
 
     def _is_full(self, key: str) -> bool:
-        limits, leaf_key = self._store.limits, self._entries.leaf_key(key)
+        limits = self._store.limits
+        leaf_key = self._entries.leaf_key(key)
         return bool(limits and limits.full() and not limits.make_room(len(leaf_key), (leaf_key,)))
 
     # Requests to the arbiter.
@@ -371,9 +375,12 @@ class ReplicatedCache:
 
     def _make_room(self, key: str, value: bytes | int) -> None:
         """Evict other entries, so that `value` fits the limits of the cache and of the node."""
-        tracker, limits = self._runtime.cache_tracker, self._store.limits
-        usage, leaf_key = tracker.open(self._name), self._entries.leaf_key(key)
-        spared, previous_size = (leaf_key,), usage.size_of(leaf_key)
+        tracker = self._runtime.cache_tracker
+        limits = self._store.limits
+        usage = tracker.open(self._name)
+        leaf_key = self._entries.leaf_key(key)
+        spared = (leaf_key,)
+        previous_size = usage.size_of(leaf_key)
         growth = len(key) + (len(value) if type(value) is bytes else 0) - previous_size
         if growth > 0 and limits is not None and not limits.make_room(growth, spared):
             # The store itself rejects a write only once it is full, however large the value is.

@@ -114,7 +114,8 @@ class StarvationGuard:
         self._window_start = math.inf
         self._work_seconds = 0.0
         """How long the thread has had work in this window, up to `due_at`."""
-        self._process_cpu = self._thread_cpu = 0.0
+        self._process_cpu = 0.0
+        self._thread_cpu = 0.0
         """The CPU clocks at the start of the window."""
 
     def open(self) -> None:
@@ -188,13 +189,16 @@ class Watchdog:
         self._guard = guard
         self._wake = wake
         self.next_check_at = 0.0
-        self._checked_at, self._process_cpu = monotonic(), time.process_time()
+        self._checked_at = monotonic()
+        self._process_cpu = time.process_time()
         self._loops: WeakSet[AbstractEventLoop] = WeakSet()
         """The loops in which a call to `_on_timer` is scheduled."""
 
     def check(self) -> None:
         """Check on the thread. Call this only after `next_check_at`."""
-        guard, now, cpu = self._guard, monotonic(), time.process_time()
+        guard = self._guard
+        now = monotonic()
+        cpu = time.process_time()
         is_busy = cpu - self._process_cpu > MIN_COMPETING_CPU_SHARE * (now - self._checked_at)
         self._checked_at, self._process_cpu = now, cpu
         self.next_check_at = now + WINDOW_SECONDS

@@ -70,7 +70,8 @@ class Candidate:
         lost: Callable[[], None] = lambda: None,
         changed: Callable[[], None] = lambda: None,
     ) -> None:
-        self._runtime = runtime = runtime_of(node)
+        runtime = runtime_of(node)
+        self._runtime = runtime
         expected = runtime.config.expected
         if majority and (expected is None or isinstance(expected, int)):
             raise ValueError(

@@ -39,7 +39,8 @@ class LimiterStats:
         rows: list[Any] = []
         remaining_bytes = MAX_RESPONSE_BYTES
         for (name, rate, per), counts in reversed([*self._counts.items()]):
-            admitted, rejected = min(counts[True], MAX_COUNT), min(counts[False], MAX_COUNT)
+            admitted = min(counts[True], MAX_COUNT)
+            rejected = min(counts[False], MAX_COUNT)
             row = [name[:MAX_NAME_LENGTH], rate, per, admitted, rejected]
             remaining_bytes -= len(pack(row))
             if remaining_bytes < 0:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from typing import Any
 
-CACHELIB, DJANGO = "cachelib", "django cache"
+CACHELIB = "cachelib"
+DJANGO = "django cache"
 """The name prefixes of the cache backends' maps."""
 
 

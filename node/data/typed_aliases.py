@@ -151,9 +151,11 @@ class AliasResolver:
             if (paths := [path for path in field.paths if _look_up(data, path) is not ABSENT])
         }
         aliased = _find_aliased_fields(record, present)
-        values, used = {}, set()
+        values = {}
+        used = set()
         for name, paths in present.items():
-            field, path = record.fields[name], paths[0]
+            field = record.fields[name]
+            path = paths[0]
             # pydantic would read `path`, whereas a dump of this record writes to `own_path`.
             own_path = [field.dumped_alias if by_alias else name]
             is_ambiguous = len(paths) > 1 and name not in aliased and own_path in paths
@@ -175,7 +177,8 @@ class AliasResolver:
     def _choose(self, schema: Schema, data: Any, own_path: Path, paths: list[Path]) -> Path:
         """Return `own_path` if its value fits `schema`, and otherwise the first other path."""
         alias = next(path for path in paths if path != own_path)
-        own, other = _look_up(data, own_path), _look_up(data, alias)
+        own = _look_up(data, own_path)
+        other = _look_up(data, alias)
         if type(own) is type(other) and own == other:
             return own_path
         found = Findings()

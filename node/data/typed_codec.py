@@ -178,7 +178,8 @@ class Codec:
 
     def decode(self, data: Any) -> Any:
         """Return the value that the plain `data` represents."""
-        facts, validator = self._facts, self._validator
+        facts = self._facts
+        validator = self._validator
         by_alias = None
         if facts.has_crossed_aliases:
             data, by_alias = self._aliases.resolve(data)
@@ -208,7 +209,8 @@ class Codec:
 
 def _parts(value: Any) -> Iterator[Any]:
     """Yield `value` and everything that it contains, apart from scalars."""
-    pending, seen = [value], set()
+    pending = [value]
+    seen = set()
     while pending:
         part = pending.pop()
         if type(part) in SCALARS or id(part) in seen:
@@ -272,7 +274,8 @@ def substitute(value: Any, validated: Any, comparison: Comparison) -> Any:
         for key, item in value.items():
             result[key] = substitute(item, validated.get(key), comparison)
     else:
-        ours, theirs = field_values(value), field_values(validated)
+        ours = field_values(value)
+        theirs = field_values(validated)
         for name in fields_of(type(value)) & ours.keys():
             # The class may be frozen.
             object.__setattr__(result, name, substitute(ours[name], theirs.get(name), comparison))

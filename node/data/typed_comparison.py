@@ -67,7 +67,8 @@ class Comparison:
         cls = type(read)
         compare = self._comparers.get(cls)
         if compare is None:
-            compare = self._comparers[cls] = self._comparer_for(cls)
+            compare = self._comparer_for(cls)
+            self._comparers[cls] = compare
         if type(written) is cls:
             return compare(written, read)
         if cls in SCALARS:
@@ -171,9 +172,11 @@ class Comparison:
     def _compare_models(self, names: list[str], written: Any, read: Any) -> Differences:
         found: list[Difference] = []
         # Reading a deprecated field as an attribute would issue a warning.
-        ours, theirs = written.__dict__, read.__dict__
+        ours = written.__dict__
+        theirs = read.__dict__
         for name in names:
-            a, b = ours.get(name, ABSENT), theirs.get(name, ABSENT)
+            a = ours.get(name, ABSENT)
+            b = theirs.get(name, ABSENT)
             if a is b or (type(a) is type(b) in ATOMS and a == b):
                 continue
             if inner := self.differences(a, b):
@@ -191,7 +194,8 @@ class Comparison:
     def _compare_attributes(self, names: list[str], written: Any, read: Any) -> Differences:
         found: list[Difference] = []
         for name in names:
-            a, b = getattr(written, name, ABSENT), getattr(read, name, ABSENT)
+            a = getattr(written, name, ABSENT)
+            b = getattr(read, name, ABSENT)
             if a is b or (type(a) is type(b) in ATOMS and a == b):
                 continue
             if inner := self.differences(a, b):
@@ -232,7 +236,8 @@ class Comparison:
         kept = [element for element in written if element in partners]
         names = [fields_of(cls) for cls in {*map(type, written ^ read)}]
         key = partial(_sort_key, sorted(set.intersection(*names)) if names else [])
-        changed, results = sorted(written - read, key=key), sorted(read - written, key=key)
+        changed = sorted(written - read, key=key)
+        results = sorted(read - written, key=key)
         # Several elements may have collapsed into one.
         results += [next(iter(read), ABSENT)] * (len(changed) - len(results))
         return self._compare_sequences(kept + changed, [*map(partners.get, kept), *results])

@@ -104,7 +104,8 @@ class SchemaFacts:
         fields = body["fields"]
         if isinstance(fields, list):
             fields = {field["name"]: field for field in fields}
-        cls, config = record.get("cls", dict), record.get("config", {})
+        cls = record.get("cls", dict)
+        config = record.get("config", {})
         computed = {
             field["property_name"]: field.get("alias", field["property_name"])
             for field in body.get("computed_fields", ())
@@ -116,13 +117,14 @@ class SchemaFacts:
         ):
             self.computed_extras[cls] = {*computed, *computed.values()}
         self.field_names.update(fields, computed)
-        described = self.records[id(record)] = Record(
+        described = Record(
             fields={},
             names={*fields, *computed},
             dumps_by_alias=config.get("serialize_by_alias", False),
             ignores_extras=config.get("extra_fields_behavior", "ignore") == "ignore",
             has_serializer="serialization" in record,
         )
+        self.records[id(record)] = described
         if excluded := {name for name in fields if fields[name].get("serialization_exclude")}:
             self.excluded.setdefault(cls, set()).update(excluded)
         self._add_fields(described, fields, config)
@@ -150,7 +152,8 @@ def alias_paths(alias: Any) -> list[Path]:
 
 def _walk(schema: Any, definitions: dict[str, Schema], *, into_records: bool) -> Iterator[Schema]:
     """Yield `schema` and the schemas that it contains, or refers to in `definitions`."""
-    pending, seen = [schema], set()
+    pending = [schema]
+    seen = set()
     while pending:
         part = pending.pop()
         if not isinstance(part, dict | list | tuple) or id(part) in seen:

@@ -114,7 +114,8 @@ class Watchers:
         """Return the mirror of an `ormap`, which all of its watchers share."""
         mirror = self._mirrors.get(section)
         if mirror is None or mirror.store is not store:
-            mirror = self._mirrors[section] = ORMapMirror(store, section)
+            mirror = ORMapMirror(store, section)
+            self._mirrors[section] = mirror
         return mirror
 
     def notice(self, key: bytes) -> None:
@@ -327,7 +328,8 @@ class Watcher(Reader[Change]):
         """Return a function that builds the current contents of `value` outside the node's lock."""
         if isinstance(value, crdt.ORMap) and (mirror := self._mirror_for(name)) is not None:
             return mirror.capture()
-        data, converter = value.value, self._converter
+        data = value.value
+        converter = self._converter
         if converter is not None and isinstance(value, crdt.LWWMap):
             return lambda: {key: converter.load(entry, name, key) for key, entry in data.items()}
         if converter is not None and isinstance(value, crdt.LWWRegister) and data is not None:
@@ -343,7 +345,8 @@ class Watcher(Reader[Change]):
         if self._store.count(section) < MIN_MIRRORED_LEAVES:
             self._mirrors.pop(section, None)
             return None
-        mirror = self._mirrors[section] = self._registry.mirror_of(self._store, section)
+        mirror = self._registry.mirror_of(self._store, section)
+        self._mirrors[section] = mirror
         return mirror
 
     def _change(self, key: bytes) -> Change | Unfinished[Change]:

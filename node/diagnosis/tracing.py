@@ -21,7 +21,8 @@ tracer = trace.get_tracer("coterie")
 
 def trace_calls(node: Any) -> None:
     """Wrap `sync` and `query` on this `Node` instance so that each call records a span."""
-    sync, query = node.sync, node.query
+    sync = node.sync
+    query = node.query
 
     async def traced_sync(**kwargs: Any) -> None:
         attributes = {"coterie.acks": str(kwargs.get("acks"))}

@@ -59,15 +59,21 @@ class CallerCommits:
         *,
         needs_remote_disk: bool,
     ) -> None:
-        self._driver, self._peer, self._disk = driver, driver.peer, driver.disk
-        self._lock, self._messaging = lock, messaging
-        self._accepts_calls, self._needs_remote_disk = accepts_calls, needs_remote_disk
+        self._driver = driver
+        self._peer = driver.peer
+        self._disk = driver.disk
+        self._lock = lock
+        self._messaging = messaging
+        self._accepts_calls = accepts_calls
+        self._needs_remote_disk = needs_remote_disk
         self._clock = trio.lowlevel.current_clock()
         self._thread: int | None = None
         """The thread that is inside `call`."""
         self._need = Need.WRITE
         """What the current call needs if it changes anything."""
-        self._has_been_ready = self._is_behind = self._is_catching_up = False
+        self._has_been_ready = False
+        self._is_behind = False
+        self._is_catching_up = False
 
     def call(self, function: Callable[[], T]) -> tuple[T, Need] | None:
         """Return the result of `function` and the commit that the caller then owes.
@@ -113,7 +119,8 @@ class CallerCommits:
         Raises:
             DiskError: The commit has failed, which stops the node.
         """
-        disk, lock = self._disk, self._lock
+        disk = self._disk
+        lock = self._lock
         if disk is None or not lock.read(CallerCommits._borrow_disk, self):
             return False
         try:
@@ -123,7 +130,8 @@ class CallerCommits:
         return True
 
     def _borrow_disk(self) -> bool:
-        disk, peer = self._disk, self._peer
+        disk = self._disk
+        peer = self._peer
         # Only the node's thread can perform other effects, or call those who wait for a commit.
         has_other_work = self._driver.has_effects or peer.components.persistence.waiters
         if disk is None or not disk.is_idle or has_other_work or not self._is_alone():

@@ -261,7 +261,8 @@ class Driver:
         full of responses. The returned time is read right after the last drain and must not be
         refreshed: anything that arrives later must not count as overdue.
         """
-        started_at = now = clock()
+        started_at = clock()
+        now = started_at
         # A leaving member no longer detects failures, and a flood must not delay its exit.
         max_drains = 1 if self.peer.phase == "leaving" else MAX_CONSECUTIVE_DRAINS
         for attempt in range(max_drains):
@@ -301,7 +302,8 @@ class Driver:
     def _drain(self) -> bool:
         if not self._is_listening:
             return True
-        has_received = is_empty = False
+        has_received = False
+        is_empty = False
         now = clock()
         self._turns.on_drain_start(now)
         deadline = now + MAX_DRAIN_NS

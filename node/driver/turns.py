@@ -76,7 +76,8 @@ class Turns:
         self._drained_at = 0
         """When the driver last finished reading the socket."""
         self._cpu_ns_at_drain = 0
-        self._step_began_at = self._cpu_ns_before_step = 0
+        self._step_began_at = 0
+        self._cpu_ns_before_step = 0
         """The clock and the CPU time at the end of the last turn in which the peer was busy."""
         self._extension_ns = 0
         """By how much the current turn may be extended. It is 0 except after a long step."""
@@ -119,7 +120,8 @@ class Turns:
     def _extend_turn(self, seconds: float) -> None:
         """Drive the peer without yielding, until its transfers have caught up or `seconds` pass."""
         assert isinstance(self._sock, socket | TwoSockets)
-        peer, ends_at = self._peer, monotonic() + seconds
+        peer = self._peer
+        ends_at = monotonic() + seconds
         with DefaultSelector() as selector:
             selector.register(self._sock, EVENT_READ)
             while peer.has_transfer_backlog() and (left := ends_at - monotonic()) > 0:

@@ -192,7 +192,8 @@ class SharedFlush:
             await ended.wait()
             if ended is self._last_successful:
                 return
-        self._current = ended = trio.Event()
+        ended = trio.Event()
+        self._current = ended
         try:
             # Let other runnable tasks write first, so that this flush covers their writes too.
             await trio.lowlevel.checkpoint()

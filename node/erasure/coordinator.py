@@ -78,7 +78,8 @@ class _Rounds:
 
     async def run(self) -> Erasure:
         """Run rounds until the erasure is complete, cannot progress, or has run out of time."""
-        node, sharded = self._node, self._sharded
+        node = self._node
+        sharded = self._sharded
         delay = FIRST_RETRY_DELAY_SECONDS
         while True:
             await self._remove_replicated_values()
@@ -224,7 +225,8 @@ def _missing_members(
     """Return the names of the running and absent members that may still have the values."""
     peer = node.active_peer()
     roster = peer.roster
-    running, directories = roster.processes(), roster.absent_directories()
+    running = roster.processes()
+    directories = roster.absent_directories()
     # The IDs of the data directories that no longer have the data.
     wiped: set[str] = set()
     for process, confirmation in confirmations.items():

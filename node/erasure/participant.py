@@ -105,7 +105,8 @@ class LocalErasure:
 
     async def _collect_tombstones(self, removed: CausalContext) -> bool:
         """Remove the erased keys once no member needs them, and return whether they are gone."""
-        store, (name, key, is_prefix) = self._peer.store, self._target
+        store = self._peer.store
+        (name, key, is_prefix) = self._target
         # A member that makes no progress must not keep this member from responding.
         with trio.move_on_after(_half_of_remaining_time()):
             # Wait for the removals, and then for the rest of the log, which may name the same keys.
@@ -122,8 +123,10 @@ class LocalErasure:
         If a process is killed after one of its pushes was lost, its later updates follow a gap, and
         never leave the log. They must not block the erasure of other keys.
         """
-        store, (name, key, is_prefix) = self._peer.store, self._target
-        is_selected, encoded_name = leaf_filter(name, key, prefix=is_prefix), encode_key(name)
+        store = self._peer.store
+        (name, key, is_prefix) = self._target
+        is_selected = leaf_filter(name, key, prefix=is_prefix)
+        encoded_name = encode_key(name)
         spans = []
         for replica, log in store.log.items():
             before_gap = store.context.seen(replica)
@@ -144,7 +147,8 @@ class LocalErasure:
 
     def _wipe_memory(self, *, has_tombstones: bool) -> None:
         """Clear the caches and indexes that may still refer to the erased data."""
-        store, (name, key, is_prefix) = self._peer.store, self._target
+        store = self._peer.store
+        (name, key, is_prefix) = self._target
         if has_tombstones:
             # The tombstones must stay, but values that have expired or lost to a delete can go.
             self._apply(remove_hidden_values, store, name, key, prefix=is_prefix)
@@ -195,7 +199,8 @@ class LocalErasure:
     async def _wipe_orphans(self, shared_dir: SharedDataDir) -> list[str] | None:
         """Wipe the unused subdirectories. Return their IDs, or None after any failure."""
         peer = self._peer
-        wiped, has_failed = [], False
+        wiped = []
+        has_failed = False
         for number in shared_dir.claim_scan():
             path = shared_dir.path(number)
             try:
@@ -268,7 +273,8 @@ class ErasureResponder:
 
     async def _confirm(self, query: Question) -> Any:
         """Wipe the removed data. Return a confirmation, or False if a file still has the data."""
-        node, request = self._node, ErasureRequest(*query.payload)
+        node = self._node
+        request = ErasureRequest(*query.payload)
         target = ErasureTarget(request.name, request.key, request.is_prefix)
         shared_dir = self._resources.shared_dir
         erasure = LocalErasure(node.active_peer(), node.apply, node.disk, shared_dir, target)

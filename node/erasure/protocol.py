@@ -14,7 +14,8 @@ ERASURE_TOPIC = "coterie.erased"
 DIRECT_ERASURE_TOPIC = "coterie.erased-direct"
 """The topic of the same query for a single member, whose response may then be large."""
 
-MAX_REPORTED_MEMBERS, MAX_REPORTED_DIRECTORIES = 3, 32
+MAX_REPORTED_MEMBERS = 3
+MAX_REPORTED_DIRECTORIES = 32
 """These limits keep the response to an `ERASURE_TOPIC` query within 800 bytes."""
 
 
@@ -60,7 +61,8 @@ class Confirmation(NamedTuple):
     def to_payload(self, topic: str) -> Any:
         """Return the response to a query about `topic`."""
         limit = MAX_REPORTED_DIRECTORIES if topic == ERASURE_TOPIC else None
-        awaited, directories = self.awaited[:MAX_REPORTED_MEMBERS], self.directories[:limit]
+        awaited = self.awaited[:MAX_REPORTED_MEMBERS]
+        directories = self.directories[:limit]
         return [self.has_tombstones, [*awaited], [*directories]]
 
     @classmethod

@@ -106,7 +106,8 @@ async def erase_local_entries(
     eraser = peer.shard_eraser
     selectors = target.selectors(map_names(peer))
     selection = Selection(selectors)
-    erased_keys = latest = 0
+    erased_keys = 0
+    latest = 0
 
     def erase_shard(shard_id: int, _: int) -> None:
         nonlocal erased_keys, latest

@@ -24,5 +24,6 @@ MAJOR_EVENTS = (MemberJoined, MemberFailed, MemberRecovered, MemberLeft)
 
 def log_member_event(event: MemberEvent) -> None:
     """Log `event`, which must not be a `NameConflict`."""
-    kind, member = type(event).__name__, event.member
+    kind = type(event).__name__
+    member = event.member
     log.info(f"{kind}: %s at %s", member.name, member.address, extra=MEMBER_EVENTS[kind])

@@ -70,7 +70,8 @@ class DataWait:
 
     async def run(self, local_startup: LocalStartup, nursery: trio.Nursery) -> None:
         """Wait for the data and for a counter lane, and keep the events that arrive meanwhile."""
-        peer, subscribers = self._node.driver.peer, self._node.subscribers
+        peer = self._node.driver.peer
+        subscribers = self._node.subscribers
         is_awaiting_lane = peer.is_awaiting_lane
         if is_awaiting_lane or (self.timeout and peer.lacks_initial_data):
             # The node normally joins its siblings, the application's other local processes, before

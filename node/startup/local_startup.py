@@ -107,7 +107,8 @@ class LocalStartup:
 
     async def _wait_for_replicated_data(self, apply: Apply) -> None:
         """Wait for the running processes, and check the subdirectories meanwhile and afterwards."""
-        peer, sources = self._peer, self._peer.local_sources
+        peer = self._peer
+        sources = self._peer.local_sources
         check_at = trio.current_time() + RECHECK_SECONDS
         while sources.wait_reason() and peer.phase == "running":
             if self._group is not None and sources.unresponsive:
@@ -151,7 +152,8 @@ class LocalStartup:
 
     async def _merge_directories(self, apply: Apply, skipped: Collection[Path] = ()) -> None:
         """Make the store cover everything that the other subdirectories hold at this moment."""
-        peer, shared_dir = self._peer, self._shared_dir
+        peer = self._peer
+        shared_dir = self._shared_dir
         if shared_dir is None:
             return
         summaries = await self._summarize()

@@ -29,7 +29,8 @@ log = logging.getLogger("coterie")
 
 async def derive_cluster_key(config: Config) -> bytes:
     """Return the cluster's encryption key. A passphrase is stretched in a worker thread."""
-    secret, cluster = config.secret_bytes, config.cluster
+    secret = config.secret_bytes
+    cluster = config.cluster
     if not secret or as_key(secret) is not None:
         return cluster_key(secret, cluster)
     log.warning(
@@ -54,8 +55,11 @@ def create_peer(
     Raises:
         StartError: The records on the disk cannot be decoded.
     """
-    config, system = node.config, node.system
-    disk, group, shared_dir = resources.disk, resources.group, resources.shared_dir
+    config = node.config
+    system = node.system
+    disk = resources.disk
+    group = resources.group
+    shared_dir = resources.shared_dir
     timings = {"lan": gossip.Timing.lan, "wan": gossip.Timing.wan, "local": gossip.Timing.local}
     try:
         peer = gossip.Peer(

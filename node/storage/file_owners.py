@@ -84,7 +84,8 @@ def check_owners(directory: Path, contents: Iterable[Path]) -> None:
     visible = next(filter(os.path.exists, (directory, *directory.absolute().parents)))
     for path in (visible, *contents):
         try:
-            owner, directory_owner = path.stat().st_uid, visible.stat().st_uid
+            owner = path.stat().st_uid
+            directory_owner = visible.stat().st_uid
         except OSError:
             continue
         is_blocked = not _is_accessible(path) and os.path.exists(path)

@@ -131,7 +131,8 @@ def check_wal(directory: Path) -> bool:
 
     Raises `TornCopyError` for a WAL without a database, which SQLite would delete.
     """
-    database, wal = directory / DATABASE_FILE, directory / WAL_FILE
+    database = directory / DATABASE_FILE
+    wal = directory / WAL_FILE
     has_wal = wal.exists()
     if has_wal and wal.stat().st_size and not (database.exists() and database.stat().st_size):
         raise TornCopyError(f"{WAL_FILE} exists, but {DATABASE_FILE} is missing")

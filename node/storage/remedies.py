@@ -42,11 +42,14 @@ def _result_code(error: Exception) -> int:
 
 def start_error(directory: Path, error: OSError | sqlite3.Error) -> StartError:
     """Return a `StartError` that explains why `directory` cannot be used."""
-    why, remedy = str(error), remedy_for(error)
+    why = str(error)
+    remedy = remedy_for(error)
     if isinstance(error, BlockingIOError) or _result_code(error) == sqlite3.SQLITE_BUSY:
-        why, remedy = "another process is using it", "use a different --data-dir"
+        why = "another process is using it"
+        remedy = "use a different --data-dir"
     elif isinstance(error, FileExistsError | NotADirectoryError):
-        why, remedy = "it is not a directory", "use a different --data-dir"
+        why = "it is not a directory"
+        remedy = "use a different --data-dir"
     problem = f"the data directory {str(directory)!r} cannot be used"
     return StartError(problem, why=why, remedy=remedy)
 

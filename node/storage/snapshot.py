@@ -31,7 +31,8 @@ def read_snapshot(
 
     Raises `OSError` or `sqlite3.Error` if the database cannot be read.
     """
-    path, wal = (directory / DATABASE_FILE).absolute(), directory / WAL_FILE
+    path = (directory / DATABASE_FILE).absolute()
+    wal = directory / WAL_FILE
     close_inherited_connection(path)
     modified_at = path.stat().st_mtime_ns
     if not wal.exists():

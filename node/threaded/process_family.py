@@ -233,7 +233,8 @@ def as_service_user() -> Iterator[bool]:
     if settings is None or not settings.uid:
         yield False
         return
-    group, groups = os.getegid(), os.getgroups()
+    group = os.getegid()
+    groups = os.getgroups()
     try:
         if settings.initgroups:
             os.initgroups(pwd.getpwuid(settings.uid).pw_name, settings.gid)

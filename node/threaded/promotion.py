@@ -52,7 +52,8 @@ class Promotion:
 
     def _lacks_full_member(self) -> bool:
         """Return whether no other member can take the writes, and store them if that is needed."""
-        peer, wait = self._runtime.started_peer(), self._runtime.data_wait
+        peer = self._runtime.started_peer()
+        wait = self._runtime.data_wait
         # A start that does not wait returns before any member has responded.
         if peer.lacks_initial_data and not wait.timeout and wait.may_calls_wait:
             return False
@@ -97,7 +98,8 @@ class Promotion:
             self._runtime.mark_changed()
 
     async def _take_name(self) -> None:
-        runtime, name = self._runtime, self._config.name
+        runtime = self._runtime
+        name = self._config.name
         peer = runtime.started_peer()
         if isinstance(name, HostName) and runtime.resources.group is not None:
             name = name.numbered(await runtime.resources.group.take_full_slot(peer.address))
@@ -110,7 +112,8 @@ class Promotion:
 
     async def _run_storage_member(self) -> None:
         """Run a member on the worker's data directory until the worker's own member has left."""
-        runtime, config = self._runtime, self._config
+        runtime = self._runtime
+        config = self._config
         peer = runtime.started_peer()
         config = replace(
             config,

@@ -236,7 +236,8 @@ class Labeler:
 
     def _label_datagram(self, record: Record, messages: list[wire.Message] | None) -> Label:
         if messages is None:
-            category, text = Category.UNDECRYPTABLE, "cannot be decrypted"
+            category = Category.UNDECRYPTABLE
+            text = "cannot be decrypted"
         else:
             categories = {MESSAGE_LABELS[type(message)].category for message in messages}
             category = min(categories, key=_PRIORITIES.__getitem__, default=Category.TRANSPORT)

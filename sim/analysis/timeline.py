@@ -93,7 +93,8 @@ class EventFormatter:
         return ", ".join(dict.fromkeys(map(_format_message, messages))) or "nothing"
 
     def _describe(self, record: Record) -> str:
-        node, peer = f"n{record.node}", f"n{record.peer}"
+        node = f"n{record.node}"
+        peer = f"n{record.peer}"
         kind = record.kind
         if kind in ARRIVAL_SUFFIXES:
             return f"{node} ← {peer} {self.format_datagram(record.payload)}{ARRIVAL_SUFFIXES[kind]}"

@@ -72,13 +72,15 @@ def remove_explanations(error: BaseException) -> None:
 
 def _fault_lines(history: History, nodes: int, faults: Faults) -> Iterator[Line]:
     """Yield the faults and their ends. Links that change together share a line."""
-    labeler, cuts = Labeler(nodes, faults), dict[str, str]()
+    labeler = Labeler(nodes, faults)
+    cuts = dict[str, str]()
     rows = []
     for position, record in history.events:
         category, text = labeler.label(record, [])
         is_restart = record.kind is Kind.START and record.at > history.events[0][1].at
         if record.kind is Kind.CUT:
-            cuts[literal_eval(record.payload.decode())[0]] = text = describe_cut(record, nodes)
+            text = describe_cut(record, nodes)
+            cuts[literal_eval(record.payload.decode())[0]] = text
         elif record.kind is Kind.MEND:
             text = f"healed: {cuts[record.payload.decode()]}"
         if (
@@ -152,7 +154,8 @@ def _final_values(history: History, shown: Selection) -> list[str]:
         return ["No node was running at the end."]
     first, *others = history.values.values()
     places = [p for p, v in first.items() if not all(values_equal(v, each[p]) for each in others)]
-    count, names = len(places), " ".join(history.values)
+    count = len(places)
+    names = " ".join(history.values)
     heading = f"The running nodes differ on {count} value{'s' * (count > 1)}:"
     if not places:
         subject = "value with a kept write" if history.write_log.discarded else "value"

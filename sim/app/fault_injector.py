@@ -92,7 +92,8 @@ class FaultInjector:
         self._run = current_run()
         self._faults = faults
         self._began_at = trio.current_time()
-        self._ended, self._exited = trio.Event(), trio.Event()
+        self._ended = trio.Event()
+        self._exited = trio.Event()
         self._in_use = in_use
         self.scope = trio.CancelScope()
         """Cancels the faults without healing them."""
@@ -220,7 +221,8 @@ class FaultInjector:
 
         if fault.target.endswith("writing"):
             # The crash must precede the next step of any task, or the driver could send the write.
-            run, scope = self._run, trio.CancelScope()
+            run = self._run
+            scope = trio.CancelScope()
             steps = crash, scope.cancel
             run.history.on_next_write[name] = lambda: run.after_step.extend(steps)
             with scope:
@@ -250,7 +252,8 @@ class FaultInjector:
 
     async def _lose_disk(self, name: str, seconds: float) -> None:
         """Replace the disk of `name`, and allow no further loss until the node has caught up."""
-        cluster, goal = self._cluster, CausalContext()
+        cluster = self._cluster
+        goal = CausalContext()
         for peer in cluster._peers().values():
             goal.merge(peer.store.context)
         cluster.crash(name)

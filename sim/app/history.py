@@ -163,8 +163,11 @@ class History(Trace):
         """Record the writes and elections of the process that has just started on node `name`."""
         if self.ended_at is not None:
             return
-        store, replicas, shards = peer.store, peer.rebalancer.replicas, peer.shard_coordinator
-        process = self._processes[store.replica] = Process(peer, name, store.last_counter)
+        store = peer.store
+        replicas = peer.rebalancer.replicas
+        shards = peer.shard_coordinator
+        process = Process(peer, name, store.last_counter)
+        self._processes[store.replica] = process
         store.set_callbacks(on_write=partial(self._on_write, process, store.on_write))
         for component, method, wrapper in (
             (store, "write", _before_write),
@@ -208,7 +211,8 @@ class History(Trace):
 
     def _on_write(self, process: Process, notify: Callable[[], None]) -> None:
         store = process.peer.store
-        log, first = store.log.get(store.replica, {}), process.recorded + 1
+        log = store.log.get(store.replica, {})
+        first = process.recorded + 1
         process.recorded = store.last_counter
         # One operation can change many keys, such as all parts of a counter.
         operations: dict[tuple[Place, bool], dict[bytes, Dot]] = {}
@@ -533,7 +537,8 @@ def _ttl(payload: Payload, peer: Peer) -> float:
 
 def _place_of(key: bytes) -> Place:
     *_, last = steps = [*walk(key, TYPES)]
-    names, kind = tuple(decode_key(step.name) for step in steps), last.kind.NAME
+    names = tuple(decode_key(step.name) for step in steps)
+    kind = last.kind.NAME
     if kind == "map":
         return Place(kind, names, decode_key(key[last.end :]))
     # `1`, `1.0` and `True` are distinct elements, although they are equal.

@@ -50,7 +50,8 @@ def application_code(loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
     """Isolate the block, and run it as code in `loop`, or as code in a worker thread if None."""
     outer_state = _state.is_isolated, _state.default_loop, sniffio.thread_local.name
     outer_loop = asyncio._get_running_loop()
-    _state.is_isolated, _state.default_loop = True, loop
+    _state.is_isolated = True
+    _state.default_loop = loop
     sniffio.thread_local.name = None if loop is None else "asyncio"
     asyncio._set_running_loop(loop)
     try:

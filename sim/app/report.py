@@ -28,7 +28,8 @@ class Row(NamedTuple):
 
 def render_failure(run: Run, error: BaseException, explanation: str, command: str) -> str:
     """Return the page for a `run` that has kept its log, and whose `explanation` is complete."""
-    history, indexes = run.history, {name: index for index, name in enumerate(run.hosts)}
+    history = run.history
+    indexes = {name: index for index, name in enumerate(run.hosts)}
     assert history.log is not None
     assert run.wiretap is not None
     shown = select(history, len(indexes), run.link_faults, error)
@@ -47,7 +48,8 @@ def render_failure(run: Run, error: BaseException, explanation: str, command: st
     rows += [Row(index, inf, each) for index, each in enumerate(history.log) if each.at <= ended_at]
     rows.sort()
     log = [row.record for row in rows]
-    end, leaf = ended_at // MICROSECOND, next(leaf_exceptions(error))
+    end = ended_at // MICROSECOND
+    leaf = next(leaf_exceptions(error))
     data = diagram_data(log, run.wiretap, len(indexes), run.link_faults, end)
     for category in data["categories"]:
         category["is_hidden"] |= category["symbol"] == "arrow" or category["id"] == "ICMP"

@@ -47,7 +47,8 @@ def shrink(original: Attempt, execute: Callable[[Supervisor], Attempt]) -> tuple
     """
     assert original.run is not None
     seed, faults, places = original.run.seed, original.run.faults, _places(original.error)
-    deadline, best = perf_counter() + BUDGET_SECONDS, original
+    deadline = perf_counter() + BUDGET_SECONDS
+    best = original
     results: dict[tuple[Fault, ...], bool] = {}
 
     def repeat(schedules: Mapping[int, Sequence[Fault]]) -> Attempt:
@@ -66,7 +67,8 @@ def shrink(original: Attempt, execute: Callable[[Supervisor], Attempt]) -> tuple
             is_same_run = attempt.run is not None and attempt.run.seed == seed
             results[key] = is_same_run and not places.isdisjoint(_places(attempt.error))
             if results[key]:
-                best, faults = attempt, [*kept]
+                best = attempt
+                faults = [*kept]
         return results[key]
 
     summary = (

@@ -11,7 +11,9 @@ from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.value_paths import values_equal
 
 _short = reprlib.Repr()
-_short.maxstring = _short.maxother = _short.maxlong = 40
+_short.maxstring = 40
+_short.maxother = 40
+_short.maxlong = 40
 _short.maxlevel = 2
 
 
@@ -53,7 +55,8 @@ def describe(write: AppWrite, *, with_mark: bool = True) -> str:
 
 
 def _action(write: AppWrite, rival: Any) -> str:
-    place, is_deleted = write.place, write.value is DELETED
+    place = write.place
+    is_deleted = write.value is DELETED
     if place.kind in COUNTERS and is_deleted:
         return f"{label(place)}.reset() (removes {-write.amount})"
     if place.kind in COUNTERS:

@@ -17,7 +17,8 @@ from coterie.gossip.probing.prober import Prober
 
 def set_order(patch: Any) -> None:
     """Choose members in the iteration order of a set, which depends on PYTHONHASHSEED."""
-    original, calls = Membership.others, count()
+    original = Membership.others
+    calls = count()
 
     def others(self: Membership) -> list[Claim]:
         # Vary the strings on each call. With only two fixed names, every second process would

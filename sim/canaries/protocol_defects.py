@@ -110,7 +110,8 @@ def lost_write(patch: Any) -> None:
 
 def false_receipt(patch: Any) -> None:
     """Assume that the sender of a pull or a push has every local change."""
-    original, merge = ContextExchange.record, PushReceiver.on_push
+    original = ContextExchange.record
+    merge = PushReceiver.on_push
 
     def record(self: ContextExchange, name: str, *args: Any, **kwargs: Any) -> None:
         original(self, name, *args, **kwargs)

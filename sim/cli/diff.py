@@ -32,7 +32,8 @@ def run(args: argparse.Namespace) -> int:
     """Run both plans and compare their logs. `--canary` applies only to B."""
     if args.before < 0:
         raise SimError(f"--before must be a non-negative integer, got {args.before}")
-    plan_a, plan_b = load_seed_or_file(args.a), load_seed_or_file(args.b)
+    plan_a = load_seed_or_file(args.a)
+    plan_b = load_seed_or_file(args.b)
     run_a = run_with_log(plan_a, plan_a.canary)
     run_b = run_with_log(plan_b, args.canary or plan_b.canary)
     index = first_difference(run_a.log, run_b.log)

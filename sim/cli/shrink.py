@@ -109,7 +109,8 @@ def file_name(result: SavedPlan) -> str:
 
 def show(saved: SavedPlan, shrinker: Shrinker, result: SavedPlan, path: Path) -> None:
     """Print the shrunk plan, its violation and the replay command."""
-    before, after = len(saved.plan.steps), len(result.plan.steps)
+    before = len(saved.plan.steps)
+    after = len(result.plan.steps)
     note = "" if shrinker.is_complete else "; the budget ran out before all candidates were tried"
     print(
         f"# {before} steps became {after}, {saved.plan.nodes} nodes {result.plan.nodes}, "

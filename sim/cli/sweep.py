@@ -183,7 +183,9 @@ class Sweep:
             try:
                 row = json.loads(line)
                 # These lookups also check that the required fields exist, with a numeric seed.
-                version, _, _ = row["version"], row["seed"] + 0, row["verdict"]
+                version = row["version"]
+                _ = row["seed"] + 0
+                _ = row["verdict"]
             except (ValueError, KeyError, TypeError):
                 raise SimError(f"{path}: line {number} is not from a sweep") from None
             if version != VERSION:
@@ -209,7 +211,8 @@ class Sweep:
 
     def collect(self, source: RowBatches, out: TextIO, total: int, *, tty: bool) -> None:
         """Collect results until the sweep completes, a seed fails or time runs out."""
-        started_at = shown_at = perf_counter()
+        started_at = perf_counter()
+        shown_at = started_at
         write = write_status if tty else lambda text: print(text, file=sys.stderr)
         try:
             with closing(source):

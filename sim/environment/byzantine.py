@@ -89,7 +89,8 @@ def stop_garbling(peer: Peer) -> None:
 
 def _mutated(frame: bytes, random: Random) -> bytes:
     """Return `frame` with one value replaced, or with one byte of a value changed."""
-    frame_fields = parent = msgpack.unpackb(frame, strict_map_key=False)
+    frame_fields = msgpack.unpackb(frame, strict_map_key=False)
+    parent = frame_fields
     index = random.randrange(len(parent))
     while type(parent[index]) is list and parent[index] and random.random() < 0.8:
         parent = parent[index]

@@ -14,7 +14,8 @@ WALL_CLOCK_START_NS = 1_893_456_000 * SECOND
 """The time on a correct wall clock at the start of a run: 2030-01-01 00:00 UTC."""
 
 BILLION = 1_000_000_000
-MIN_DRIFT, MAX_DRIFT = -0.9, 9.0
+MIN_DRIFT = -0.9
+MAX_DRIFT = 9.0
 """A clock runs at 0.1 to 10 times the correct rate. A drift of -1 would stop the clock."""
 
 

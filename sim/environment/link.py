@@ -41,7 +41,8 @@ DEFAULT_QUEUE_BYTES = 64 << 10
 
 MICROSECOND = 1000
 
-MIN_REPLAY_DELAY_MS, MAX_REPLAY_DELAY_MS = 10, 120_000
+MIN_REPLAY_DELAY_MS = 10
+MAX_REPLAY_DELAY_MS = 120_000
 
 REPLAY_REDIRECT_PROBABILITY = 0.4
 """The fraction of replays sent to a random host instead of the original recipient."""
@@ -109,10 +110,15 @@ _make_extra_draw: Callable[[tuple[int, ...]], ExtraFaultDraw] = partial(
     tuple.__new__, ExtraFaultDraw
 )
 
-_DRAW_FORMAT, _EXTRA_FORMAT, _ICMP_FORMAT = Struct("<7Q"), Struct("<9I"), Struct("<5I")
-_REBIND_FORMAT, _REPLAY_FORMAT = Struct("<Q"), Struct("<4I")
-_RANGE_64, _RANGE_32 = float(1 << 64), float(1 << 32)
-_ZERO_DRAW, _ZERO_EXTRA_DRAW = FaultDraw(*[0] * 7), ExtraFaultDraw(*[0] * 9)
+_DRAW_FORMAT = Struct("<7Q")
+_EXTRA_FORMAT = Struct("<9I")
+_ICMP_FORMAT = Struct("<5I")
+_REBIND_FORMAT = Struct("<Q")
+_REPLAY_FORMAT = Struct("<4I")
+_RANGE_64 = float(1 << 64)
+_RANGE_32 = float(1 << 32)
+_ZERO_DRAW = FaultDraw(*[0] * 7)
+_ZERO_EXTRA_DRAW = ExtraFaultDraw(*[0] * 9)
 
 
 class Link:
@@ -215,7 +221,8 @@ class Link:
 
     def _draw(self) -> tuple[FaultDraw, ExtraFaultDraw]:
         """Return the random numbers for the next datagram, skipping draws that no fault needs."""
-        draw, extra = _ZERO_DRAW, _ZERO_EXTRA_DRAW
+        draw = _ZERO_DRAW
+        extra = _ZERO_EXTRA_DRAW
         if self._needs_draw:
             draw = _make_draw(self._unpack(_DRAW_FORMAT, "link", self._datagram_count))
         if self._needs_extra_draw:
@@ -260,18 +267,22 @@ class Link:
         is_altered = False
         if draw.corrupt < faults.corrupt * _RANGE_64:
             fault_counts["corrupted"] += 1
-            datagram, is_altered = corrupted(datagram, Random(draw.corruption_seed)), True
+            datagram = corrupted(datagram, Random(draw.corruption_seed))
+            is_altered = True
         if extra.crosswire < faults.crosswire * _RANGE_32:
             others = [other for direction, other in recent if direction != self._direction]
             if others:
                 fault_counts["crosswired"] += 1
-                datagram, is_altered = others[extra.corruption_seed % len(others)], False
+                datagram = others[extra.corruption_seed % len(others)]
+                is_altered = False
         if extra.truncate < faults.truncate * _RANGE_32 and datagram:
             fault_counts["truncated"] += 1
-            datagram, is_altered = truncated(datagram, Random(extra.corruption_seed)), True
+            datagram = truncated(datagram, Random(extra.corruption_seed))
+            is_altered = True
         if extra.flip < faults.flip * _RANGE_32 and datagram:
             fault_counts["flipped"] += 1
-            datagram, is_altered = flipped(datagram, Random(extra.corruption_seed)), True
+            datagram = flipped(datagram, Random(extra.corruption_seed))
+            is_altered = True
         return datagram, is_altered
 
     def _extra_delay(self, extra: ExtraFaultDraw | IcmpDraw, fault_counts: Counter[str]) -> int:

@@ -165,7 +165,8 @@ class Network:
     def _link(self, direction: Direction) -> Link:
         link = self._links.get(direction)
         if link is None:
-            link = self._links[direction] = Link(self._seed, direction, self.faults)
+            link = Link(self._seed, direction, self.faults)
+            self._links[direction] = link
         return link
 
     def _is_cut(self, source: int, destination: int, now: int) -> bool:

@@ -36,7 +36,8 @@ class Wiretap:
 
     def open(self, datagram: bytes) -> DecodedDatagram:
         """Decrypt and decode `datagram`. Raise `Dropped` if no member encrypted it."""
-        form, nonce = datagram[:1], nonce_of(datagram)
+        form = datagram[:1]
+        nonce = nonce_of(datagram)
         if form not in (SESSION_FORM, INTRODUCTION_FORM):
             return decode_datagram(self._sealer.open(datagram))
         overhead = INTRODUCTION_OVERHEAD if form == INTRODUCTION_FORM else 0

@@ -97,7 +97,8 @@ class BatchesChecker:
         """Report partial batches and unbalanced accounts at a ready member."""
         if not self._batches:
             return
-        store, reader = peer.store, self._readers[process_id(host)]
+        store = peer.store
+        reader = self._readers[process_id(host)]
         # A range sync can use up its attempts before the member is ready.
         self._record_exhausted_sync(reader, peer)
         if not peer.readiness.ready:

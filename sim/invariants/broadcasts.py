@@ -139,13 +139,16 @@ class BroadcastsChecker:
         if isinstance(event, QueryAsked):
             name, epoch, number = event.id
         else:
-            name, epoch, number = event.origin, event.boot, event.sequence
+            name = event.origin
+            epoch = event.boot
+            number = event.sequence
 
         def report(rule: Rule, problem: str) -> None:
             label = f"{event.payload!r}, event {number} from {name}"
             self._report(rule, host.name, now, label + problem)
 
-        origin, receiver = self._processes.get((name, epoch)), process_id(host)
+        origin = self._processes.get((name, epoch))
+        receiver = process_id(host)
         events = self._sent.get(origin, {}) if origin else {}
         sent = events.get(number)
         self._report.checked(Rule.EVENT_INTEGRITY, Rule.EVENT_ORDER, Rule.NO_SILENT_GAP)

@@ -76,7 +76,8 @@ class CoordinationChecker:
 
     def on_elected(self, host: Host, peer: Peer, candidacy: Candidacy, now: int) -> None:
         """Check the term of a new leader."""
-        term, name = candidacy.term, candidacy.name
+        term = candidacy.term
+        name = candidacy.name
         assert term is not None
         self._report.checked(Rule.UNIQUE_TERMS, Rule.TERM_CONFIRMED)
         for earlier, claim in self._terms_by_election.get(name, ()):

@@ -194,7 +194,8 @@ class DataChecker:
 
     def on_write(self, host: Host, peer: Peer, now: int) -> None:
         """Add the new local updates of a process to the model."""
-        store, replica = peer.store, self._replicas[host.index]
+        store = peer.store
+        replica = self._replicas[host.index]
         # The log maps the counter of each local update to the key that the update has changed.
         log = store.log.get(store.replica, {})
         if replica.last_modeled + 1 not in log:
@@ -232,7 +233,8 @@ class DataChecker:
 
     def on_step(self, host: Host, peer: Peer, now: int) -> None:
         """Check the keys that changed in the last step of a process."""
-        replica, store = self._replicas[host.index], peer.store
+        replica = self._replicas[host.index]
+        store = peer.store
         self.lanes.on_step(host, peer, now)
         # Dropping an expired write does not notify the checker, so look for such keys.
         dropped = [key for key in replica.hidden if not store.live_writes(key)]
@@ -324,7 +326,8 @@ class DataChecker:
         self, host: Host, replica: Replica, key: bytes, context: CausalContext, now: int
     ) -> None:
         """Check that every seen write that is not under `key` was replaced, or has expired."""
-        store, sync_context = replica.store, replica.range_sync_context
+        store = replica.store
+        sync_context = replica.range_sync_context
         # `known` has the updates that the store has applied to this key. `known_removals` adds the
         # updates of range sync partners, whose removals may have taken effect here already.
         ahead = store.extra_context_of(key)
@@ -417,7 +420,8 @@ class DataChecker:
         unexplained = []
         leaves = _live_leaves(store)
         for key in sorted({*leaves, *other}):
-            entry, other_entry = visible(leaves, key), visible(other, key)
+            entry = visible(leaves, key)
+            other_entry = visible(other, key)
             if not values_equal(entry, other_entry):
                 is_different = True
                 if not self._differ_in_losers(store, key, entry, other_entry):

@@ -94,7 +94,8 @@ class EncryptionChecker:
 
     def _check_idle_traffic(self, host: Host, now: int, *, fault_free: bool) -> None:
         """Check the traffic in the past window if the cluster was idle and has had no faults."""
-        duration, sent = now - self._window_start, self._sent_in_window
+        duration = now - self._window_start
+        sent = self._sent_in_window
         intervals = 1 + duration // host.process.components.timing.probe_interval
         limit = MAX_IDLE_DATAGRAMS_PER_INTERVAL * self._members * intervals
         was_idle = self.last_activity + IDLE_WINDOW_NS < self._window_start

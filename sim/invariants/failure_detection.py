@@ -132,10 +132,12 @@ class SuspicionsChecker:
 
     def on_step(self, host: Host, peer: Peer, clock: int) -> None:
         """Record the time of a step, and any change in the size of the member table."""
-        process, membership = process_id(host), peer.components.membership
+        process = process_id(host)
+        membership = peer.components.membership
         history = self._histories.get(process)
         if history is None:
-            history = self._histories[process] = StepHistory(clock, clock)
+            history = StepHistory(clock, clock)
+            self._histories[process] = history
         if clock != history.latest_step:
             history.previous_step, history.latest_step = history.latest_step, clock
         if history.table_version != membership.version:
@@ -182,7 +184,8 @@ class SuspicionsChecker:
 
     def _check_suspicion(self, host: Host, peer: Peer, claim: Claim, now: int) -> None:
         """Report a suspicion raised before a probe could time out, or right after a local pause."""
-        timing, history = peer.components.timing, self._histories[process_id(host)]
+        timing = peer.components.timing
+        history = self._histories[process_id(host)]
         if claim.refused:
             # An ICMP port unreachable error justifies a suspicion immediately (MEMBER-2).
             return
@@ -216,7 +219,8 @@ class SuspicionsChecker:
         Also report a failure declared so late that the process must have been paused.
         """
         # A `Case` is the record of one suspicion. The latest comes first.
-        timing, cases = peer.components.timing, peer.suspicions(claim.name)
+        timing = peer.components.timing
+        cases = peer.suspicions(claim.name)
         if timing.verdicts < 2 or not cases or cases[0].outcome != "failed":
             # If a single failure declaration suffices, any accuser is believed immediately.
             return
@@ -408,7 +412,8 @@ class DeparturesChecker:
         if peer is None or not all(_is_stable(other.process, running) for other in running):
             return
         witnesses = [process_id(other) for other in running if other is not host]
-        timing, me = peer.components.timing, peer.components.membership.me
+        timing = peer.components.timing
+        me = peer.components.membership.me
         if not timing.coordinated or not timing.witnesses or len(witnesses) < 2:
             return
         spread = MAX_DETECTION_HOPS * delay + MAX_GOSSIP_DELAY_NS

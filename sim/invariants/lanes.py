@@ -88,7 +88,8 @@ class LanesChecker:
     ) -> str:
         """Record an increment or a decrement, and describe the rule that it breaks, if any."""
         _, _, _, (up, down, up_reset, down_reset, *_) = write
-        totals, reset = Totals(up, down), Totals(up_reset, down_reset)
+        totals = Totals(up, down)
+        reset = Totals(up_reset, down_reset)
         detail = self._describe_unseen_increment(lane, store)
         if key in self._totals and _is_reused(self._totals[key], totals, reset):
             detail = "the writer reused the key of a completely reset part"
@@ -126,5 +127,6 @@ def _is_reused(previous: Totals, totals: Totals, reset: Totals) -> bool:
 
 
 def _is_archived(peer: Peer, key: bytes) -> bool:
-    location, archive = locate(counter_part(key)), peer.components.lanes.archive
+    location = locate(counter_part(key))
+    archive = peer.components.lanes.archive
     return location is not None and location.offset in archive.totals_of(location.block)

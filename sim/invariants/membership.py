@@ -101,8 +101,10 @@ class MembersChecker:
         process = process_id(host)
         observer = self._observers.get(process)
         if observer is None:
-            observer = self._observers[process] = Observer(started_at=clock)
-        membership, timing = peer.components.membership, peer.components.timing
+            observer = Observer(started_at=clock)
+            self._observers[process] = observer
+        membership = peer.components.membership
+        timing = peer.components.timing
         if observer.own_claim is not membership.me:
             self._check_own_claim(host, observer, membership.me, now)
         # A running process takes a step for every probe, so a longer gap indicates a pause.
@@ -123,7 +125,8 @@ class MembersChecker:
 
     def check(self, host: Host, peer: Peer, now: int) -> None:
         """Check the whole member table of a process, and the sizes of its collections."""
-        observer, membership = self._observers[process_id(host)], peer.components.membership
+        observer = self._observers[process_id(host)]
+        membership = peer.components.membership
         size = len(self._hosts)
         observer.next_full_check = now + TABLE_CHECK_INTERVAL_NS * size
         # A nonzero `service_time_ns` simulates a slow CPU. A slow process may miss the deadline of
@@ -156,7 +159,8 @@ class MembersChecker:
         reached the join timeout (DATA-9).
         """
         self._report.checked(Rule.WAITS_FOR_SEEDS)
-        membership, reconnect = peer.components.membership, peer.components.reconnect
+        membership = peer.components.membership
+        reconnect = peer.components.reconnect
         # Members may have been renamed since they stopped waiting.
         self._done_waiting |= {h.member for h in self._hosts if h.name in self._done_waiting}
         waited = observer.last_step - observer.started_at
@@ -204,7 +208,8 @@ class MembersChecker:
             self._report.checked(Rule.CLAIM_PRECEDENCE, Rule.NO_REVIVAL, Rule.NO_FORGED_INCARNATION)
             if belief is not None:
                 self._check_precedence(host, peer, belief.claim, claim, now)
-            belief = observer.beliefs[claim.name] = Belief(claim)
+            belief = Belief(claim)
+            observer.beliefs[claim.name] = belief
             if (claim.name, claim.epoch, claim.incarnation) not in self._announced:
                 detail = f"{claim.name} never announced {_precedence(claim)}"
                 self._report(Rule.NO_FORGED_INCARNATION, host.name, now, detail)
@@ -244,7 +249,8 @@ class MembersChecker:
         In the worst case, the process gets no help from other members and probes each member once
         in two rounds.
         """
-        timing, members = peer.components.timing, len(self._hosts)
+        timing = peer.components.timing
+        members = len(self._hosts)
         longest = (2 * members + 1) * timing.probe_interval * observer.max_health_factor
         if claim.state is State.SUSPECT:
             longest = timing.suspicion_timeout(members)

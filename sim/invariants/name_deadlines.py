@@ -105,7 +105,8 @@ class NameDeadlines:
         store = process.peer.store
         for name, all_deadlines in self._deadlines.items():
             previous = self._cutoffs.get((store.replica, name), {})
-            self._cutoffs[store.replica, name] = current = Deadlines(store).cutoffs(name)
+            current = Deadlines(store).cutoffs(name)
+            self._cutoffs[store.replica, name] = current
             updates = store.writes_of(cutoffs_key(name))
             if not updates:
                 continue

@@ -221,7 +221,8 @@ class ClockVotes:
 
     def record_vote(self, process: Process, now: int) -> None:
         """Record the outcome that a vote of `process` may have at the time `now`."""
-        host, peer = process.host, process.peer
+        host = process.host
+        peer = process.peer
         if 2 * len(self.wrong_at) >= len(self._hosts) and self._sees_half_wrong(host, peer):
             self.half_wrong_until = now
         if now <= self.majority_wrong_until or not peer.has_caught_up:
@@ -298,7 +299,8 @@ class ClockErrors:
             if error is not None:
                 error.until = now
             if error is None or error.amount != amount:
-                error = self._latest[host.index, clock] = ClockError(amount, now)
+                error = ClockError(amount, now)
+                self._latest[host.index, clock] = error
                 self._errors.append(error)
 
     def lag(self, since: int) -> int:

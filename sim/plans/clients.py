@@ -55,7 +55,8 @@ class Client:
 
     def after_step(self) -> None:
         """Record the step. Called only if the step had an effect."""
-        action_name, arguments = self._step.do, self._step.arguments
+        action_name = self._step.do
+        arguments = self._step.arguments
         if action_name == "expire":
             ttl = nanoseconds(arguments["seconds"], "") if "seconds" in arguments else None
             self._oracle.on_expire(self._host, arguments["name"], ttl, self._now)
@@ -74,7 +75,8 @@ class Client:
 
     def _affected_cells(self) -> Iterator[Cell]:
         """Yield the cells that the step may change, for actions that do not name each cell."""
-        action_name, arguments = self._step.do, self._step.arguments
+        action_name = self._step.do
+        arguments = self._step.arguments
         cells = self._oracle.histories
         if action_name == "undelete":
             yield from cells
@@ -87,7 +89,8 @@ class Client:
         ):
             yield from (cell for cell in cells if outer.contains(cell.place, arguments["key"]))
         elif action_name in ("drop", "erase"):
-            key, outer = arguments.get("key"), ValuePath("ormap", arguments["name"])
+            key = arguments.get("key")
+            outer = ValuePath("ormap", arguments["name"])
             for cell in cells:
                 is_entry = cell.key == key and not cell.place.path
                 is_selected = key is None or is_entry or outer.contains(cell.place, key)
@@ -95,7 +98,8 @@ class Client:
                     yield cell
 
     def _changes(self) -> Iterator[Change]:
-        action_name, arguments = self._step.do, self._step.arguments
+        action_name = self._step.do
+        arguments = self._step.arguments
         if action_name == "undelete":
             yield from self._undeletions()
         elif action_name == "visit":
@@ -127,7 +131,8 @@ class Client:
 
     def _undeletions(self) -> Iterator[Change]:
         for cell, before in self._values_before.items():
-            after, kind = self._read(cell), cell.place.kind
+            after = self._read(cell)
+            kind = cell.place.kind
             if after is ABSENT or after == before:
                 continue
             if kind in UNRESETTABLE_TYPES:

@@ -30,7 +30,8 @@ def check_arguments(given: Mapping[str, Any]) -> None:
 
 def check_expectation(sim: Simulation, given: Mapping[str, Any]) -> None:
     """Raise `InvariantViolation` unless the `expect` step with the arguments `given` holds."""
-    node, expected = sim[given["node"]], given.get("value", ABSENT)
+    node = sim[given["node"]]
+    expected = given.get("value", ABSENT)
     target = ValuePath(given.get("type", ""), given["name"], given.get("path", ""))
     keys = target.path.split("/") if target.path else []
     keys += [given["key"]] if "key" in given else []

@@ -214,7 +214,8 @@ def check_rights(sim: Simulation, core: Sequence[Host]) -> None:
     If no node is cut off, an operator then reclaims the rights that have no heir, after which the
     members must hold all rights.
     """
-    oracle, queue = sim._driver.checkers.oracle, sim._driver.queue
+    oracle = sim._driver.checkers.oracle
+    queue = sim._driver.queue
     has_stranded = bool(core) and oracle.check_heirs(core, queue.now)
     if len(core) < len(sim.nodes):
         return

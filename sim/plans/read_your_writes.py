@@ -60,7 +60,8 @@ class OwnWriteCheck:
 
     def after_step(self) -> None:
         """Check that the step's write is visible."""
-        action, arguments = self._step.do, self._step.arguments
+        action = self._step.do
+        arguments = self._step.arguments
         self._report.checked(Rule.READ_YOUR_WRITES)
         expected = EXPECTED_AFTER[action](self._before, arguments)
         found = self._read()

@@ -68,7 +68,8 @@ def operations(random: Random, names: Sequence[str], seconds: float) -> list[Ste
 
 def _writes_around_deadline(expiry: Step, names: Sequence[str]) -> Iterator[Step]:
     """Generate writes that race with the drop of the name that `expiry` schedules."""
-    random, name = Random(expiry.at), expiry.arguments["name"]
+    random = Random(expiry.at)
+    name = expiry.arguments["name"]
     deadline = expiry.at + expiry.arguments.get("seconds", 1.0)
     for number in range(8):
         at = round(deadline + random.choice((-1, 1, 6)) * log_uniform(random, 0.001, 1.0), 3)

@@ -35,7 +35,8 @@ def sharded_maps(
     """Generate the reads and writes of sharded maps, zone and host tags, and maybe an outage."""
     if random.random() >= SHARDED_MAP_PROBABILITY:
         return []
-    zones, hosts = random.choice([1, 1, 2, 3]), random.choice([0, 2, 3])
+    zones = random.choice([1, 1, 2, 3])
+    hosts = random.choice([0, 2, 3])
     steps: list[Step] = []
     for number, name in enumerate(names):
         tags = {"zone": str(number % zones)} if zones > 1 else {}

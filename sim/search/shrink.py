@@ -176,7 +176,8 @@ class Shrinker:
 
     def _isolate_datagram_faults(self) -> None:
         """Replace fault probabilities with a minimal set of at most `MAX_FATE_STEPS` steps."""
-        plan, failure = self.plan, self.failure
+        plan = self.plan
+        failure = self.failure
         other_steps = [step for step in plan.in_order() if step.do != "link"]
         has_link_steps = len(other_steps) < len(plan.steps)
         if not (plan.faults.has_faults or has_link_steps):
@@ -192,7 +193,8 @@ class Shrinker:
                 ddmin(fates, try_fates)
         finally:
             if sum(step.do == "fate" for step in self.plan.steps) > MAX_FATE_STEPS:
-                self.plan, self.failure = plan, failure
+                self.plan = plan
+                self.failure = failure
 
     def _reduce_greedily(self, candidates: Callable[[Plan], Iterable[Plan]]) -> None:
         """Replace the plan by the first candidate that still fails; repeat until none does."""
@@ -215,7 +217,8 @@ class Shrinker:
         failure = self._test(candidate)
         self._results[key] = failure is not None
         if failure is not None:
-            self.plan, self.failure = candidate, failure
+            self.plan = candidate
+            self.failure = failure
         if self._on_progress is not None:
             self._on_progress(self)
         return failure is not None
@@ -235,7 +238,8 @@ def ddmin(items: Sequence[T], fails: Callable[[Sequence[T]], bool]) -> Sequence[
         for start in range(0, len(items), size):
             kept = [*items[:start], *items[start + size :]]
             if fails(kept):
-                items, parts = kept, max(parts - 1, 2)
+                items = kept
+                parts = max(parts - 1, 2)
                 break
         else:
             if size == 1:

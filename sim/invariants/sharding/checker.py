@@ -188,7 +188,8 @@ class ReadChecker:
 
     def on_read_started(self, host: Host, key: str, network: Network, now: int) -> Read:
         """Record the start of a read, and return the writes that it must not be older than."""
-        writes, process = self._writes.get(key, []), process_id(host)
+        writes = self._writes.get(key, [])
+        process = process_id(host)
         own_writes = [w for w in writes if w.process == process and w.acked_at is not None]
         written = self._written_keys.get((process, shard_number(key)), ())
         if len(written) > reads.MAX_TRACKED_OWN_WRITES:

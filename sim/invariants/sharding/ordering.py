@@ -62,7 +62,8 @@ class WriteOrder:
 
     def on_write_started(self, key: str, write: Write, *, is_healthy: bool) -> None:
         """Record a new write. `is_healthy` means that every replica has the propagated writes."""
-        position = self._positions[write] = Position(self._timestamp_bounds())
+        position = Position(self._timestamp_bounds())
+        self._positions[write] = position
         if is_healthy:
             writes = self._writes[key]
             position.replaced = frozenset(w for w in writes if w.is_propagated and not w.is_lost)
@@ -73,7 +74,8 @@ class WriteOrder:
         Unless the cluster `stayed_healthy` during the write, a replica that lacks the earlier
         writes may have executed it.
         """
-        position, writes = self._positions[write], self._writes[key]
+        position = self._positions[write]
+        writes = self._writes[key]
         position.known_hosts = frozenset(h.index for h in self._hosts if self._has_met(peer, h))
         if not stayed_healthy:
             position.replaced = frozenset()
@@ -129,7 +131,8 @@ class WriteOrder:
         writes that `last` may have failed to replace. `missed` has the writes that a holder of
         `last` is known to have lacked.
         """
-        writes, positions = self._writes[key], self._positions
+        writes = self._writes[key]
+        positions = self._positions
         position = positions[last]
         # Only timestamps order these writes relative to `last`.
         unordered = [w for w in earlier if w not in position.replaced]

@@ -196,7 +196,8 @@ class MissedWrites:
         """Return why `peer` need not wait for the shards of a process, or None if it must wait."""
         if self._exemptions.was_forced_out(name, epoch):
             return Exemption.HOLDER_FORCED_OUT
-        claim, timing = peer.components.membership.last_claim(name), peer.components.timing
+        claim = peer.components.membership.last_claim(name)
+        timing = peer.components.timing
         for process in self._exemptions.by_replica.values():
             if name not in process.names or epoch not in process.epochs:
                 continue
