@@ -138,7 +138,7 @@ class _CoterieMixin:
 
     def _encode(self, message: Message) -> bytes:
         # python-socketio encodes the binary data of an event, but not the arguments of a callback.
-        args, attachments = Packet.deconstruct_binary([*message.get("args", ())])
+        args, attachments = Packet.deconstruct_binary(list(message.get("args", ())))
         data = pack([self.json.dumps(message | {"args": args}), *map(bytes, attachments)])
         if len(data) > MAX_MESSAGE_BYTES:
             raise ValueError(f"message must be at most {MAX_MESSAGE_BYTES} bytes, got {len(data)}")
@@ -151,7 +151,7 @@ class _CoterieMixin:
             message: Message = self.json.loads(fields[0])
             if attachments := fields[1:]:
                 message["args"] = Packet.reconstruct_binary(message["args"], attachments)
-            return {**message}
+            return dict(message)
         except (CrdtError, LookupError, TypeError, ValueError):
             log.debug("dropped a malformed Socket.IO message of %s bytes", len(data))
             return {}

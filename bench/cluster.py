@@ -74,8 +74,8 @@ def crash_case(size: int) -> Case:
 
     def case(trials: int, progress: Progress) -> Iterator[Measurement]:
         results = run_trials(kill_one, trials, progress, size)
-        first = [*map(min, results)]
-        last = [*map(max, results)]
+        first = list(map(min, results))
+        last = list(map(max, results))
         yield summarize("cluster", f"crash detection, first of {size} agents", first, "s")
         yield summarize("cluster", f"crash detection, all {size} agents", last, "s", "≤ 2.0")
 

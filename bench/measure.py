@@ -154,6 +154,6 @@ def compare(
     """
     installed = {name: prepare for name, prepare in other_runs.items() if prepare is not None}
     durations = run_interleaved({**runs, **installed})
-    samples = {name: [*map(to_unit, seconds)] for name, seconds in durations.items()}
+    samples = {name: list(map(to_unit, seconds)) for name, seconds in durations.items()}
     others = {product: samples.get(product, []) for product in other_runs}
     return [summarize(topic, label, samples[label], unit, target, others) for label in runs]

@@ -118,7 +118,7 @@ def measure(
     cases = {case.name: case for case in (FULL_CASES if full else CASES)}
     for case in select_cases(cases, only, progress).values():
         progress(case.name)
-        yield from report(case, [*run_case(case, seconds)])
+        yield from report(case, list(run_case(case, seconds)))
 
 
 def report(case: Case, samples: list[Sample]) -> Iterator[Measurement]:

@@ -180,12 +180,12 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     As with kubectl and redis-cli, the global options (see `add_options`) may also appear before the
     subcommand. If an option appears in both places, the one after the subcommand wins.
     """
-    words = [*skip_global_options(arguments)]
+    words = list(skip_global_options(arguments))
     options = arguments[: len(arguments) - len(words)]
-    if words[:1] == ["version"] or {"-V", "--version"} & {*options}:
+    if words[:1] == ["version"] or {"-V", "--version"} & set(options):
         return argparse.Namespace(run=run_version, color=None)
     # Treat `coterie --help members` the same as `coterie help members`.
-    if {"-h", "--help"} & {*options}:
+    if {"-h", "--help"} & set(options):
         words = ["help", *words]
     if words[:1] == ["help"]:
         arguments = [*words[1:], "--help"]

@@ -154,23 +154,25 @@ def status_sections(status: Mapping[str, Any]) -> Sections:
         "Cluster": [*_member_rows(fields), *fields.rows(AGREEMENT_LABELS)],
         "Replicated data on this member": fields.nested("data").rows(SIZE_LABELS),
         "Traffic since the start": [*statistics.rows(TRAFFIC_LABELS), *_error_rows(statistics)],
-        "Links to other members": [*_link_rows(statistics)],
+        "Links to other members": list(_link_rows(statistics)),
         "Probes of other members": statistics.nested("probes").rows(PROBE_LABELS),
         "Membership": statistics.rows(MEMBERSHIP_LABELS),
         "Outcomes of suspicions": statistics.nested("suspicions_ended").rows(
             SUSPICION_OUTCOME_LABELS
         ),
         "Broadcasts and queries": statistics.nested("users").rows(MESSAGING_LABELS),
-        "Dropped input [reason in metrics and JSON]": [*_drop_rows(statistics.nested("dropped"))],
+        "Dropped input [reason in metrics and JSON]": list(
+            _drop_rows(statistics.nested("dropped"))
+        ),
     }
-    return sections | {UNLABELED_HEADING: [*fields.remaining_rows()]}
+    return sections | {UNLABELED_HEADING: list(fields.remaining_rows())}
 
 
 def shard_sections(shards: Mapping[str, Any]) -> Sections:
     """Return the report of `coterie shards` for a response of `/v1/shards`."""
     fields = _Fields(shards)
     sections = {heading: fields.rows(labels) for heading, labels in SHARD_LABELS.items()}
-    return sections | {UNLABELED_HEADING: [*fields.remaining_rows()]}
+    return sections | {UNLABELED_HEADING: list(fields.remaining_rows())}
 
 
 def format_sections(sections: Sections) -> str:

@@ -57,7 +57,7 @@ def format_items(arguments: Iterable[argparse.Action]) -> list[str]:
 
 def describe(parser: Parser, summary: str, omitted: list[str]) -> Iterator[str]:
     """Yield the paragraphs for a subcommand and its actions, without the items in `omitted`."""
-    options = [*dict.fromkeys(options_by_flag(parser).values())]
+    options = list(dict.fromkeys(options_by_flag(parser).values()))
     positional = [each for each in positional_arguments(parser) if each.nargs != argparse.PARSER]
     required = [option for option in options if option.required]
     usage = " ".join([parser.prog, *map(format_argument, positional + required)])

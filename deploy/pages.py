@@ -83,4 +83,4 @@ def navigation() -> list[object]:
     for section in (ROOT / "docs/index.md").read_text("utf-8").split("\n## ")[1:]:
         pages = [posixpath.normpath(f"docs/{page}") for page in LISTED_PAGE.findall(section)]
         nav.append({section.partition("\n")[0]: pages})
-    return [*nav, {"Python API": [*api_pages()]}]
+    return [*nav, {"Python API": list(api_pages())}]

@@ -142,7 +142,7 @@ class Driver:
             return self._secret
         rings = [process.peer.keys.ring for process in self.checkers.exemptions.by_host.values()]
         # Of concurrent keyrings, the one with the highest `order` wins.
-        valid = [*max(rings, key=lambda ring: ring.order).secrets] if rings else []
+        valid = list(max(rings, key=lambda ring: ring.order).secrets) if rings else []
         return self._secret if self._secret in valid or not valid else valid[0]
 
     def secret_of(self, name: str) -> bytes:
@@ -185,7 +185,7 @@ class Driver:
             peer = host.boot(self.seed, self._configured_secret(), self.queue.now)
             peer.on_write = partial(self._on_write, host, peer)
             peer.store.set_callbacks(frozen_error=lambda _: _exited_error(host))
-            peer.quotas.expect([*self.hosts_by_name])
+            peer.quotas.expect(list(self.hosts_by_name))
             self.checkers.on_start(host, peer, self.queue.now)
             peer.start(host.clocks.monotonic(), join, has_fixed_port=host.boots > 1)
         except CrdtError as error:

@@ -58,10 +58,10 @@ def _member_checks(peer: Peer) -> Checks:
     running = {member.name for member in others if member.state in ("alive", "suspect")}
     failed = {member.name for member in (*others, *absent) if member.state == "failed"}
     yield "the states", peer.roster.count_states() == Counter(m.state for m in (*members, *absent))
-    yield "the running members", {*peer.roster.running()} == running
-    yield "the failed members", {*peer.roster.failed()} == failed
+    yield "the running members", set(peer.roster.running()) == running
+    yield "the failed members", set(peer.roster.failed()) == failed
     yield "the number of members", peer.roster.count_others()[0] == len(others)
-    yield "the acknowledgements", {*peer.held_by(peer.context())} <= {m.name for m in others}
+    yield "the acknowledgements", set(peer.held_by(peer.context())) <= {m.name for m in others}
     yield "the unreachable members", peer.failed_probes().keys() <= running
     yield "convergence", peer.joined or not peer.converged()
     for member in members:
@@ -137,6 +137,6 @@ def _data_checks(peer: Peer, host: Host) -> Checks:
             for dot in map(dot_of, entry)
             if dot not in seen and dot in store.context
         }
-        yield "a resumed watch", changed is None or written <= {*changed}
+        yield "a resumed watch", changed is None or written <= set(changed)
     context = peer.context()
     host.watch_position = store.position(context), context

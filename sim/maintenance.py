@@ -150,7 +150,7 @@ def back_up(node: Handle) -> list[bytes]:
     backup = Backup(node._unpaused_peer().store)
     while backup.advance():
         pass
-    chunks = [*backup.chunks()]
+    chunks = list(backup.chunks())
     return [*chunks, encode_manifest(node._unpaused_peer(), backup.entry_count, backup.taken_at)]
 
 

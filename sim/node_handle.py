@@ -415,7 +415,7 @@ class Handle(NamedValues):
         key = self._driver.secret_of(secret)
         if not self._is_keyring_complete():
             return False
-        if {*peer.keys.ring.secrets} <= {key} or key not in peer.keys.ring.secrets:
+        if set(peer.keys.ring.secrets) <= {key} or key not in peer.keys.ring.secrets:
             return False
         if peer.keys.unsynced_members():
             return False

@@ -59,7 +59,7 @@ def erase(node: Handle, key: str | None) -> bool:
     until = peer.store.clock.current_time()
 
     def erase_entries(now: int) -> None:
-        for shard_id in [*peer.rebalancer.replicas.by_shard]:
+        for shard_id in list(peer.rebalancer.replicas.by_shard):
             eraser.erase(shard_id, selection, until)
         eraser.discard_buffers(selection, until, now)
         # Each other member applies the erasure when it receives the replicated record of it.
@@ -136,7 +136,7 @@ def restore(node: Handle, key: str) -> bool:
 def _complete_replicas(node: Handle, shard_id: int) -> list[str]:
     placement = node._unpaused_peer().rebalancer.placement
     placement.refresh()
-    return [*placement.complete_replica_members(shard_id)]
+    return list(placement.complete_replica_members(shard_id))
 
 
 def _with_shards(node: Handle, description: str, action: Callable[[int], None]) -> None:

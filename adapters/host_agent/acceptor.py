@@ -195,7 +195,7 @@ class Acceptor:
         Raises:
             StartError: No socket can be created.
         """
-        for path, listener in [*self._listeners.items()]:
+        for path, listener in list(self._listeners.items()):
             if files.identity_of(path) != listener.identity:
                 self._selector.unregister(listener.sock)
                 self._listeners.pop(path).sock.close()

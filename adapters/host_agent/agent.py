@@ -189,7 +189,7 @@ class Agent:
             return False
         self._main_agent.sock.settimeout(0)
         main = ask(channel, DESCRIBE) or {}
-        self._paired_directories = [*filter(None, (self._launch.data_dir, main.get("data_dir")))]
+        self._paired_directories = list(filter(None, (self._launch.data_dir, main.get("data_dir"))))
         shared = {name: main[name] for name in ("cluster", "secret") if name in main}
         self._config = replace(embedded_config(self._config), http=None, health=None, **shared)
         log.warning(
@@ -337,7 +337,7 @@ class Agent:
             server.has_news.clear()
             # Both sets hold fingerprints. A worker locks its file before it sends its record.
             # Reading the records first thus ensures that only those of exited workers are deleted.
-            announced = {*server.launches}
+            announced = set(server.launches)
             workers = self._worker_locks.fingerprints()
             if self._main_agent is not None:
                 workers &= {self._launch.fingerprint}
@@ -468,7 +468,7 @@ class Agent:
             or any(map(self._has_own_settings, workers))
         ):
             return None
-        for launch in reversed([*self._server.launches.values()]):
+        for launch in reversed(list(self._server.launches.values())):
             is_due = monotonic() >= self._retry_at.get(launch.fingerprint, 0)
             is_inheritable = self.lifetime.is_like_starter(launch.fingerprint)
             if is_due and is_inheritable and launch.fingerprint in workers:

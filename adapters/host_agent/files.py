@@ -297,11 +297,11 @@ class MirroredLock:
     @property
     def is_intact(self) -> bool:
         """Whether none of the locked files has been deleted."""
-        return all(file.is_current for file in [*self.files.values()])
+        return all(file.is_current for file in list(self.files.values()))
 
     def acquire(self) -> bool:
         """Lock the files, including any that were deleted. Return False if one of them is taken."""
-        for path, file in [*self.files.items()]:
+        for path, file in list(self.files.items()):
             if not file.is_current:
                 self._close(path)
         for path in paths_of(*self._name):

@@ -97,7 +97,7 @@ class Lifetime:
 
         The agent then makes way even while its starter runs.
         """
-        pairs = [*zip(self._limits, worker.limits[: len(FATAL_LIMITS)], strict=False)]
+        pairs = list(zip(self._limits, worker.limits[: len(FATAL_LIMITS)], strict=False))
         return any(starmap(lt, pairs)) and not any(starmap(gt, pairs))
 
 

@@ -132,7 +132,7 @@ class Channel:
             for level, kind, content in controls:
                 if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
                     descriptors.frombytes(content)
-                    self.memory = self.on_descriptors([*descriptors])
+                    self.memory = self.on_descriptors(list(descriptors))
         finally:
             for descriptor in descriptors:
                 os.close(descriptor)

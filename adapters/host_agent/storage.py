@@ -137,7 +137,7 @@ class DataDirectory:
 
     def _names(self) -> set[str]:
         with suppress(OSError):
-            return {*os.listdir(self._path)}
+            return set(os.listdir(self._path))
         return set()
 
     @property

@@ -140,7 +140,7 @@ def read_page(name: str, start: str) -> tuple[dict[str, Any], str | None]:
 
     def list_keys() -> list[str]:
         keys = (key for key, _ in node.map(name).walk(start) if isinstance(key, str))
-        return [*islice(keys, PAGE_SESSIONS + 1)]
+        return list(islice(keys, PAGE_SESSIONS + 1))
 
     keys = internal_api.call_locked(node, list_keys)
     next_start = keys.pop() if len(keys) > PAGE_SESSIONS else None

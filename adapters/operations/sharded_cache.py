@@ -106,7 +106,7 @@ class ShardedCache:
         keys = (key for key, _ in self._map.items())
         matches = (key for key in keys if isinstance(key, str) and fnmatchcase(key, pattern))
         # A single `sorted` would hold the GIL until it has sorted all keys.
-        return [*merge(*iter(lambda: sorted(islice(matches, KEYS_PER_SLICE)), []))]
+        return list(merge(*iter(lambda: sorted(islice(matches, KEYS_PER_SLICE)), [])))
 
     def _apply(
         self, operation: str, key: str, value: Any, ttl: float | None = None, expected: Any = None

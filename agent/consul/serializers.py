@@ -180,7 +180,7 @@ def member(known: Member, datacenter: str) -> Row:
 
 def coordinate(member: str, coord: Coordinate) -> Row:
     """Serialize a member's network coordinate in Serf's format."""
-    fields = {"Vec": [*coord.position], "Error": coord.error}
+    fields = {"Vec": list(coord.position), "Error": coord.error}
     fields |= {"Adjustment": coord.adjustment, "Height": coord.height}
     return {"Node": member, "Segment": "", "Coord": fields}
 

@@ -27,7 +27,7 @@ def find_minority(node: Node, unresponsive: Iterable[str]) -> Minority | None:
     """
     quorum = node.quorum
     roster = internal_api.peer(node).roster
-    silent = {*unresponsive} & {*roster.running_full_members()}
+    silent = set(unresponsive) & set(roster.running_full_members())
     present = quorum.present - roster.count_acks("majority", silent).received
     # An observer that is alone expects no members.
     if 2 * present > quorum.expected or not quorum.expected:

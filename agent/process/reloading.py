@@ -71,7 +71,7 @@ class ConfigReloader:
                 extra=log_event("settings.refused", "mistake"),
             )
             return
-        reloadable = {*RELOADABLE_SETTINGS}
+        reloadable = set(RELOADABLE_SETTINGS)
         if self._reload_secret(node, new, changed):
             reloadable.add("secret")
         applied = [name for name in changed if name in reloadable]

@@ -75,7 +75,7 @@ class ServerConnection(H2Connection):
         self.local_settings = Settings(client=False, initial_values={**window, **limits})
         super().initiate_connection()
         # `_receive_headers_frame` enforces the limits, so h2 must not know them.
-        self.local_settings = Settings(client=False, initial_values={**window})
+        self.local_settings = Settings(client=False, initial_values=dict(window))
 
     def _receive_goaway_frame(self, frame: GoAwayFrame) -> Output:
         """Ignore a GOAWAY frame that has no error code.

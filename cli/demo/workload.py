@@ -154,8 +154,8 @@ def compare(name: str, label: str, actual: Any, expected: Any) -> None:
         actual = {key: actual.get(key)}
         expected = {key: expected.get(key)}
     elif isinstance(actual, list):
-        extra = {*actual} - {*expected}
-        missing = {*expected} - {*actual}
+        extra = set(actual) - set(expected)
+        missing = set(expected) - set(actual)
         actual = sorted(extra)[:5]
         expected = sorted(missing)[:5]
     raise DemoError(f"{label} differs on {name}", why=f"expected {expected!r}, got {actual!r}")

@@ -141,7 +141,7 @@ class Parser(ExtensibleParser):
 
     def reject_unknown(self, arguments: Sequence[str]) -> NoReturn:
         """Report unrecognized `arguments` with a suggestion, and exit."""
-        hint = did_you_mean(arguments[0].partition("=")[0], [*options_by_flag(self)])
+        hint = did_you_mean(arguments[0].partition("=")[0], list(options_by_flag(self)))
         if self.get_default("command") is not None and not arguments[0].startswith("-"):
             hint = " (put the command after --)"
         self.error(f"unrecognized arguments: {' '.join(arguments)}{hint}")
@@ -181,8 +181,8 @@ class RootParser(Parser):
             ]
             for heading, group in registry.GROUPS.items()
         }
-        sections["other packages"] = [*entries.values()]
-        sections["options"] = [*dict.fromkeys(options_by_flag(self).values())]
+        sections["other packages"] = list(entries.values())
+        sections["options"] = list(dict.fromkeys(options_by_flag(self).values()))
         for heading, actions in sections.items():
             formatter.start_section(heading)
             formatter.add_arguments(actions)

@@ -413,7 +413,7 @@ def pack_keys(keys: Sequence[bytes]) -> list[Any]:
         return []
     first = min(keys)[:MAX_PREFIX_BYTES]
     prefix = first[: common_prefix_length(first, max(keys))]
-    suffixes = [*map(bytes.removeprefix, keys, repeat(prefix))] if prefix else keys
+    suffixes = list(map(bytes.removeprefix, keys, repeat(prefix))) if prefix else keys
     return [prefix, _pack_lengths(suffixes), b"".join(suffixes)]
 
 
@@ -460,7 +460,7 @@ def pack_payloads(payloads: Sequence[Payload]) -> list[Any]:
     if kinds == {bytes}:
         return [_pack_lengths(payloads), b"".join(payloads)]
     if not kinds.isdisjoint(EXPIRING_TYPES):
-        return [[*map(packable, payloads)]]
+        return [list(map(packable, payloads))]
     return [payloads] if kinds - {type(None)} else []
 
 

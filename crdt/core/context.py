@@ -367,7 +367,7 @@ class CausalContext:
         clone._baseline = self._baseline
         clone._vector = self._vector.copy()
         early = self._early
-        clone._early = {replica: [*early[replica]] for replica in early} if early else {}
+        clone._early = {replica: list(early[replica]) for replica in early} if early else {}
         return clone
 
     def check(self) -> None:

@@ -196,7 +196,7 @@ def add_spans(spans_by_key: dict[bytes, Sequence[Span]], key: bytes, spans: Sequ
         case [(replica, low, _) as span] if replica == last_replica and low >= last_low:
             append_span(existing, span)
         case _:
-            spans_by_key[key] = [*CausalContext((*existing, *spans)).spans()]
+            spans_by_key[key] = list(CausalContext((*existing, *spans)).spans())
 
 
 def is_seen(entry: Entry, known: CausalContext, extra: CausalContext = EMPTY_CONTEXT) -> bool:
@@ -220,8 +220,8 @@ def join_entries(
         dot = dot_of(remote[0])
         if dot not in seen and dot not in extra and (not local or dot_of(local[0]) in known):
             return remote
-    local_dots = [*map(dot_of, local)]
-    remote_dots = [*map(dot_of, remote)]
+    local_dots = list(map(dot_of, local))
+    remote_dots = list(map(dot_of, remote))
     kept = [write for write in local if (dot := dot_of(write)) in remote_dots or dot not in known]
     new = [
         write

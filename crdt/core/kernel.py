@@ -257,7 +257,7 @@ class Kernel:
         removed: dict[bytes, KeyContext] = {}
         for counter, key in enumerate(removals, change.first_counter + len(writes)):
             removed[key] = KeyContext(((replica, counter, counter),))
-        change.removed_keys = [*removed]
+        change.removed_keys = list(removed)
         change.is_batch = as_batch
         self._commit(change)
         fragment = Fragment(written, known, removed)
@@ -591,7 +591,7 @@ class Kernel:
         only an extra context because their removal arrived before earlier updates.
         """
         self.expiries.hide()
-        keys = [*self.entries] + [
+        keys = list(self.entries) + [
             key
             for key, extra in self.extra_contexts.items()
             if key not in self.entries and not self.context.covers(extra)

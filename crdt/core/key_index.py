@@ -187,7 +187,7 @@ class KeyIndex:
         if not overdue_at:
             return int(end - start)
         if end - start <= WALK_PAGE_KEYS:
-            return len([*self._expiries.without_overdue(keys.islice(start, end), overdue_at)])
+            return len(list(self._expiries.without_overdue(keys.islice(start, end), overdue_at)))
         return max(0, int(end - start) - self._expiries.count_overdue(prefix, overdue_at))
 
     def count_with_overdue(self) -> int:
@@ -263,12 +263,14 @@ class KeyIndex:
             index = self._current()
             checkouts = index.checkouts
             try:
-                keys = [*index.keys.irange(low, high, (True, False))]
+                keys = list(index.keys.irange(low, high, (True, False)))
             except IndexError:
                 # Keys were removed during the iteration.
                 continue
             if index.checkouts == checkouts:
-                return [*self._expiries.without_overdue(keys, overdue_at)] if overdue_at else keys
+                return (
+                    list(self._expiries.without_overdue(keys, overdue_at)) if overdue_at else keys
+                )
 
     def walk(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
         """Yield the keys in `[low, high)` page by page, tolerating writes between pages.

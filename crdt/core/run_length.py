@@ -20,7 +20,7 @@ MAX_BYTES_PER_VALUE = 16
 def encode_runs(values: Mapping[int, int]) -> bytes:
     """Encode an array, given its values by index. The missing values are 0."""
     array = [values.get(index, 0) for index in range(max(values, default=-1) + 1)]
-    numbers = (number for value, run in groupby(array) for number in (value + 1, len([*run])))
+    numbers = (number for value, run in groupby(array) for number in (value + 1, len(list(run))))
     bits = "".join([f"{number:b}".zfill(2 * number.bit_length() - 1) for number in numbers])
     size = (len(bits) + 7) // 8
     return int(bits.ljust(8 * size, "0") or "0", 2).to_bytes(size, "big")

@@ -92,7 +92,7 @@ class BackupJoin:
             replica, counter = _original_dot(write)
             return (replica, counter) in context or (replica + suffix, counter) in context
 
-        shared = {*map(_original_dot, live)} & {*map(_original_dot, saved)}
+        shared = set(map(_original_dot, live)) & set(map(_original_dot, saved))
         joined = {
             dot_of(write): write
             for write in live

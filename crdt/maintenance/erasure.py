@@ -109,7 +109,7 @@ def delete_map_key(store: Store, name: str, key: Any) -> bool:
 
     Unlike a removal, the tombstone also wins over an older put that `store` has not seen.
     """
-    types = {*kinds(store.key_index, encode_component(encode_key(name)))}
+    types = set(kinds(store.key_index, encode_component(encode_key(name))))
     if not isinstance(key, str | bytes) or types - {LWWMap}:
         return False
     leaf = section(b"", name, LWWMap) + encode_key(key)
@@ -126,7 +126,7 @@ def remove_hidden_values(store: Store, name: str, key: Any, *, prefix: bool) -> 
     """
     expired: list[bytes] = []
     tombstones: list[NewWrite] = []
-    for leaf in [*filter(leaf_filter(name, key, prefix=prefix), store.entries)]:
+    for leaf in list(filter(leaf_filter(name, key, prefix=prefix), store.entries)):
         if store.is_visible(leaf):
             continue
         entry = store.entries[leaf]
@@ -156,7 +156,7 @@ def remove_invisible_leaves(store: Store, name: str, key: Any, *, prefix: bool) 
             return
         start += bytes([ORMap.KIND]) + encode_component(encode_key(key))
     store.remove([leaf for leaf in _expired_keys(store, start) if not store.is_visible(leaf)])
-    for tombstones in [*store.lanes.tombstones.values()] if store.lanes is not None else ():
+    for tombstones in list(store.lanes.tombstones.values()) if store.lanes is not None else ():
         # The tombstone of a later reset stays until it is stable: its owner may not have seen it.
         erased = [
             tombstone
@@ -182,7 +182,7 @@ def _replace_with_records(store: Store, tombstones: list[bytes]) -> None:
             # A returning member can bring back the tombstone of an earlier, smaller reset.
             recorded = [parse_totals(write[PAYLOAD]) for write in store.entries.get(key, ())]
             totals = max([(up, down), *filter(None, recorded)])
-            records.append((key, [*totals], store.clock.tick(0)))
+            records.append((key, list(totals), store.clock.tick(0)))
     if tombstones:
         with store.unlimited():
             store.write_many(records, tombstones, as_batch=2 * len(tombstones) <= MAX_BATCH_KEYS)

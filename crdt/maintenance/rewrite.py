@@ -50,7 +50,7 @@ def is_same(first: Content, second: Content) -> bool:
     # The sum of a counter's parts can be too large to encode.
     if len(first) == len(second) == 1 and int in (type(first[0]), type(second[0])):
         return type(first[0]) is type(second[0]) and first == second
-    return pack([*map(packable, first)]) == pack([*map(packable, second)])
+    return pack(list(map(packable, first))) == pack(list(map(packable, second)))
 
 
 def entry_key(key: bytes) -> bytes:

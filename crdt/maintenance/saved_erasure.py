@@ -37,11 +37,11 @@ def erase_saved_leaves(
             the member would otherwise conclude that they were removed.
     """
     for table in (store.entries, store.removals):
-        for key in [*filter(is_selected, table)]:
+        for key in list(filter(is_selected, table)):
             store.queues.unsaved[key] = None
             if kept := tuple(write for write in table.pop(key) if dot_of(write) in survivors):
                 table[key] = kept
-    for key in [*filter(is_selected, store.extra_contexts)]:
+    for key in list(filter(is_selected, store.extra_contexts)):
         if key not in store.entries and key not in store.removals:
             store.queues.unsaved[key] = None
             del store.extra_contexts[key]

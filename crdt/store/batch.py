@@ -248,7 +248,7 @@ class BatchIndex:
 
     def mark_stable(self, stable: CausalContext, context: CausalContext) -> None:
         """Stop listing the batches in `stable`, which every replica has."""
-        for replica, last in [*self._global_dependencies.items()]:
+        for replica, last in list(self._global_dependencies.items()):
             if stable.covers(required_dots(_dependencies_up_to(replica, last, context))):
                 self._remember_stable(replica, self._global_dependencies.pop(replica))
 

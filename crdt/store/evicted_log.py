@@ -57,7 +57,7 @@ class EvictedLog:
     def take_stable(self, stable: CausalContext, max_keys: int) -> list[LogEntry]:
         """Remove and return up to `max_keys` updates with garbage that are in `stable`."""
         taken: list[LogEntry] = []
-        for replica, counters in [*self.garbage.items()]:
+        for replica, counters in list(self.garbage.items()):
             last = stable.seen(replica)
             while counters and next(iter(counters.values())) <= last:
                 if len(taken) == max_keys:

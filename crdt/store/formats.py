@@ -99,7 +99,7 @@ class StoreSchema(Schema):
                 end < len(keys) and keys[end].startswith(section) and payloads[end] is not REMOVED
             ):
                 end += 1
-            leaves = [*map(itemgetter(slice(len(section), None)), keys[start:end])]
+            leaves = list(map(itemgetter(slice(len(section), None)), keys[start:end]))
             normalized += kind.check_columns(leaves, stamps[start:end], payloads[start:end])
         return normalized
 

@@ -95,7 +95,7 @@ class HiddenWrites:
 
     def keys(self, prefix: bytes) -> list[bytes]:
         """Return the keys of a name that have hidden writes."""
-        return [*self.names[prefix].keys] if prefix in self.names else []
+        return list(self.names[prefix].keys) if prefix in self.names else []
 
     def estimate_keys(self, prefix: bytes) -> int:
         """Return an upper bound of the number of hidden keys, once `advance` has finished."""

@@ -199,8 +199,8 @@ class LeafHashes:
                 first range alone exceeds the limit, its hash is b"".
         """
         self._on_export()
-        keys = [*islice(self.range_keys(low, ends[-1] or None), max_leaves + 1)]
-        cached = [*map(self._range_only.get, keys, map(self._hashes.get, keys, repeat(0)))]
+        keys = list(islice(self.range_keys(low, ends[-1] or None), max_leaves + 1))
+        cached = list(map(self._range_only.get, keys, map(self._hashes.get, keys, repeat(0))))
         hashes: list[bytes] = []
         start = 0
         for end in ends:

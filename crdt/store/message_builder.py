@@ -87,9 +87,9 @@ class MessageBuilder:
         group_count = INITIAL_GROUPS_PER_MESSAGE if size < MAX_MESSAGE_BYTES else len(groups)
         while start < len(groups):
             selected = groups[start : start + group_count]
-            message_keys = [*chain.from_iterable(selected)]
+            message_keys = list(chain.from_iterable(selected))
             entries, key_contexts = self._gather_leaves(message_keys, keys)
-            batches = {*shared_batches}
+            batches = set(shared_batches)
             if batches_by_key:
                 batches.update(*map(batches_by_key.get, message_keys, repeat(())))
             fragment = Fragment(
@@ -118,7 +118,7 @@ class MessageBuilder:
         """
         log = self._log.keys.get(self._kernel.replica, {})
         keys = {key: spans for key, spans in keys.items() if span_end(spans[-1]) in log}
-        entries, key_contexts = self._gather_leaves([*keys], keys)
+        entries, key_contexts = self._gather_leaves(list(keys), keys)
         batches = {
             *self.batches_of(keys),
             *self._log.batches.global_dependencies(self._kernel.context),
@@ -130,7 +130,7 @@ class MessageBuilder:
         if not self._log.batches:
             return []
         _, batches_by_key = self._group_by_batch(keys)
-        return sorted({*chain.from_iterable(batches_by_key.values())})
+        return sorted(set(chain.from_iterable(batches_by_key.values())))
 
     def _group_by_batch(
         self, keys: KeysToSend

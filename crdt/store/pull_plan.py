@@ -76,7 +76,7 @@ class PullPlan:
 
     def update(self, context: CausalContext) -> None:
         """Scan the dots that have entered the local `context` since the previous call."""
-        for replica, low, high in [*context.beyond(self._scanned)]:
+        for replica, low, high in list(context.beyond(self._scanned)):
             last = min(high, low + self._remaining_dots - 1)
             if last >= low:
                 self._scan(replica, low, last)
@@ -122,7 +122,7 @@ class PullPlan:
                     continue
                 added.add(batch)
                 if not self._scanned.holds(*batch):
-                    for span in [*CausalContext([batch]).beyond(self._scanned)]:
+                    for span in list(CausalContext([batch]).beyond(self._scanned)):
                         self._scan(*span)
                 replica, first, last = batch
                 for key in map(self._log[replica].get, range(first, last + 1)):

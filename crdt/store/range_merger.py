@@ -144,7 +144,7 @@ class RangeMerger:
         draft = self._kernel._draft()
         progress = self.progress.with_ranges((range_,), fragment.known)
         assert progress.known is not None
-        local_keys = [*self.keys(range_)]
+        local_keys = list(self.keys(range_))
         if not local_keys and self._can_adopt(fragment, progress.known):
             draft._plan.leaves = dict(fragment.entries)
             draft._plan.extra_contexts = dict.fromkeys(

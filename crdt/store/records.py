@@ -179,7 +179,7 @@ class StoreRecords:
         elif len(store.queues.unsaved) > len(store.entries) + MAX_EXTRA_UNSAVED_KEYS:
             self._possibly_saved = set(keys).union(*tables)
         store.queues.unsaved = dict.fromkeys(keys)
-        self._to_delete = [*CausalContext(self._to_delete).spans()]
+        self._to_delete = list(CausalContext(self._to_delete).spans())
 
     def take(self, prefix: bytes) -> list[Record]:
         """Return the pending records with `prefix` before each key, and mark them as saved."""
@@ -206,7 +206,7 @@ class StoreRecords:
         # The context does not cover the adopted ranges before their range sync has ended.
         if store.extra_contexts and store.range_merger.newcomer_keys is None:
             # Otherwise a leaf is saved with its extra context now, and again without it later.
-            store.prune([*filter(store.extra_contexts.__contains__, store.queues.unsaved)])
+            store.prune(list(filter(store.extra_contexts.__contains__, store.queues.unsaved)))
             self._share_extra_contexts()
         records: list[Record] = [(CONTEXT_RECORD, store.summary())]
         baseline = store.context.baseline
@@ -323,7 +323,7 @@ class StoreRecords:
         last = int.from_bytes(last_name.removeprefix(RANGE_RECORD), "big")
         # Look for obsolete records only after a truncation, not after every write.
         if self.has_truncated and range_merger.progress is None:
-            for name, known in [*self._ranges.items()]:
+            for name, known in list(self._ranges.items()):
                 if context.covers(known):
                     yield name, None
                     del self._ranges[name]

@@ -82,7 +82,7 @@ class SavedLog:
 
     def record_all(self) -> None:
         """Add a record for every implied entry."""
-        self.record_replaced([*self._implying_writes], {})
+        self.record_replaced(list(self._implying_writes), {})
 
     def new_dots(self, context: CausalContext, truncated: CausalContext) -> CausalContext:
         """Return the dots that `extend` would add."""

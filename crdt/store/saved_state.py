@@ -110,8 +110,8 @@ class SavedState:
         if not all(is_compact):
             encoded_fragments = compress(zip(keys, records, strict=True), map(not_, is_compact))
             self._add_fragment_records(dict(encoded_fragments))
-            keys = [*compress(keys, is_compact)]
-            records = [*compress(records, is_compact)]
+            keys = list(compress(keys, is_compact))
+            records = list(compress(records, is_compact))
         # The tag byte is also a valid msgpack integer, so each record decodes as two values.
         decoded = unpack_all(records, 2)
         if decoded[::2].count(COMPACT_LEAF_TAG[0]) != len(keys):
@@ -127,13 +127,13 @@ class SavedState:
         # A store of release 0.2.0 can consist of such records, so their usual form has a fast path.
         plain = {key: data for key, data in records.items() if data[:1] == bytes([FORMAT])}
         writes: dict[bytes, Any] = {}
-        for key, body in zip(plain, unpack_all([*plain.values()], 2)[1::2], strict=True):
+        for key, body in zip(plain, unpack_all(list(plain.values()), 2)[1::2], strict=True):
             if found := _parse_legacy_leaf(key, body):
                 writes[key], shared = found
                 if shared not in self._contexts:
                     self._contexts[shared] = decode_fragment(plain[key]).key_contexts[key].beyond
                 self.extra_contexts[key] = self._contexts[shared]
-        self._add_writes([*writes], [*writes.values()])
+        self._add_writes(list(writes), list(writes.values()))
         # All other records need the general decoder.
         for data in (data for key, data in records.items() if key not in writes):
             for key, entry, key_context in decode_fragment(data).leaves():
@@ -146,10 +146,10 @@ class SavedState:
         """Add leaves that have one write each. Validation is column-wise, so the loops run in C."""
         if not keys:
             return
-        if {*map(type, writes)} != {list} or {*map(len, writes)} != {4}:
+        if set(map(type, writes)) != {list} or set(map(len, writes)) != {4}:
             raise CrdtError("malformed leaf record")
         stamps, names, counters, payloads = zip(*writes, strict=True)
-        if {*map(type, stamps), *map(type, counters)} != {int} or {*map(type, names)} != {str}:
+        if {*map(type, stamps), *map(type, counters)} != {int} or set(map(type, names)) != {str}:
             raise CrdtError("malformed leaf record")
         checked = StoreSchema.check_columns(keys, stamps, payloads)
         replicas = map(self._replicas.setdefault, names, names)
@@ -213,8 +213,8 @@ def read_records(
     leaves = names_of(LEAF_RECORD)
     for start in range(0, len(leaves), LOAD_SLICE_RECORDS):
         chunk = leaves[start : start + LOAD_SLICE_RECORDS]
-        keys = [*map(itemgetter(slice(prefix_length + len(LEAF_RECORD), None)), chunk)]
-        saved.add_leaves(keys, [*map(records.__getitem__, chunk)])
+        keys = list(map(itemgetter(slice(prefix_length + len(LEAF_RECORD), None)), chunk))
+        saved.add_leaves(keys, list(map(records.__getitem__, chunk)))
     for key in saved.keys_beyond_context:
         if not is_seen(
             saved.entries[key], saved.context, saved.extra_contexts.get(key, EMPTY_CONTEXT)
@@ -232,7 +232,7 @@ def read_records(
 def _add_implied_log_entries(saved: SavedState, logged: CausalContext) -> None:
     """Add the log entries that the leaves imply to `saved`, and their dots to `logged`."""
     missing = CausalContext(saved.context.beyond(logged))
-    first_missing = {replica: low for replica, low, _ in reversed([*missing.spans()])}
+    first_missing = {replica: low for replica, low, _ in reversed(list(missing.spans()))}
     for key, entry in saved.entries.items():
         if len(entry) == 1:
             _, replica, counter, _ = entry[0]

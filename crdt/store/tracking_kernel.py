@@ -175,7 +175,7 @@ class TrackingKernel(Kernel):
         high = after_prefix(prefix)
         # The index has the keys that readers see, and those whose TTL has only just ended. Every
         # other key is in `hashes.invisible` once it has been hashed, and in `changed` until then.
-        keys = [*self.key_index.range_with_overdue(prefix, high)]
+        keys = list(self.key_index.range_with_overdue(prefix, high))
         keys += self.hashes.invisible.irange(prefix, high, (True, False))
         keys += [key for key in self.hashes.changed if key.startswith(prefix)]
         return [key for key in dict.fromkeys(keys) if key in self.entries]

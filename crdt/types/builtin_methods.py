@@ -171,7 +171,7 @@ class SetMethods(MutableSet[Value]):
 
     def intersection_update(self, *others: Iterable[Value]) -> Delta:
         """Keep only the elements that are in all of `others`, and return a single delta."""
-        return self._keep_common([*map(_keys_to_find, others)])
+        return self._keep_common(list(map(_keys_to_find, others)))
 
     def symmetric_difference_update(self, other: Iterable[Value]) -> Delta:
         """Remove the elements of `other` that are present, add the rest, and return the delta."""
@@ -200,7 +200,7 @@ class SetMethods(MutableSet[Value]):
 
     def symmetric_difference(self, other: Iterable[Value]) -> set[Value]:
         """Return the elements that are in this set or in `other`, but not in both."""
-        elements = [*other]
+        elements = list(other)
         return self.difference(elements) | self._missing(elements)
 
     def _missing(self, elements: Iterable[Value]) -> set[Value]:

@@ -133,7 +133,7 @@ class Counter(Replicated):
             self._hide_if_expired()
         kernel = self._kernel
         if not self._prefix and len(kernel.entries) <= MAX_UNCACHED_PARTS:
-            return [*kernel.entries]
+            return list(kernel.entries)
         make = partial(Sums, type(self), kernel.entries, self._prefix)
         return kernel.key_index.aggregate(self._prefix, make, MAX_UNCACHED_PARTS)
 

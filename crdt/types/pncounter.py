@@ -110,7 +110,7 @@ class PNCounter(Counter):
         if isinstance(parts, Sums):
             if parts.taken_over is None:
                 marked = filter(
-                    self._has_takeover_mark, [entries.get(key, ()) for key in [*parts.marked]]
+                    self._has_takeover_mark, [entries.get(key, ()) for key in list(parts.marked)]
                 )
                 parts.taken_over = sum(map(self._counted_elsewhere, map(_merge_parts, marked)))
             return parts.totals[VALUE] - parts.taken_over
@@ -184,7 +184,7 @@ class PNCounter(Counter):
             takeovers = _check_takeover_marks(takeovers)
         if not (
             type(payload) is list
-            and [*map(type, payload)] == [int] * UNMARKED_LENGTH
+            and list(map(type, payload)) == [int] * UNMARKED_LENGTH
             and 0 <= payload[UP_RESET] <= payload[UP] <= MAX_COUNTER_TOTAL
             and 0 <= payload[DOWN_RESET] <= payload[DOWN] <= MAX_COUNTER_TOTAL
         ):

@@ -95,7 +95,7 @@ class Replicated(Schema, ABC):
         if (existing.__module__, existing.__qualname__) != (cls.__module__, cls.__qualname__):
             raise TypeError(
                 f"{cls.__name__}.KIND is {cls.KIND}, which is already used by {existing.__name__};"
-                f" the lowest free number is {min({*range(1, 256)} - {*TYPES})}"
+                f" the lowest free number is {min(set(range(1, 256)) - set(TYPES))}"
             )
         TYPES[cls.KIND] = cls
 

@@ -212,7 +212,7 @@ class Shard(LWWMap):
         self.clock.observe(stamps(fragment))
         self._kernel.join(fragment)
         self._track_tombstones(fragment.entries)
-        return [*fragment.entries]
+        return list(fragment.entries)
 
     # Garbage collection.
 
@@ -233,18 +233,18 @@ class Shard(LWWMap):
 
     def expiring_keys(self) -> list[bytes]:
         """Return the keys that may have a write with a TTL, whether or not it has expired."""
-        return [*{**self._kernel.expiries.deadlines, **self._kernel.expiries.hidden}]
+        return list({**self._kernel.expiries.deadlines, **self._kernel.expiries.hidden})
 
     def expired_keys(self) -> list[bytes]:
         """Return the keys whose latest write has expired."""
         expiries = self._kernel.expiries
         expiries.hide()
-        for key in [*expiries.hidden]:
+        for key in list(expiries.hidden):
             _, payload = self.latest(key)
             if type(payload) is not Expired:
                 # The index adds the key again when its latest write expires.
                 del expiries.hidden[key]
-        return [*expiries.hidden]
+        return list(expiries.hidden)
 
     def purge(self, key: bytes) -> bool:
         """Remove all writes of `key` without leaving a tombstone, and return whether it did.
@@ -268,7 +268,7 @@ class Shard(LWWMap):
     def mentioned_keys(self) -> list[bytes]:
         """Return the keys that have writes, or of which only a causal context is left."""
         kernel = self._kernel
-        return [*{**kernel.entries, **kernel.extra_contexts, **kernel.expiries.hidden}]
+        return list({**kernel.entries, **kernel.extra_contexts, **kernel.expiries.hidden})
 
     def erase(self, keys: Iterable[bytes], until: int) -> dict[bytes, int]:
         """Remove the writes of `keys` with a timestamp up to `until`, leaving no trace of the keys.

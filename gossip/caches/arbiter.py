@@ -144,7 +144,7 @@ class CacheArbiter:
         name, key, value, ttl, stamp, obsolete = request
         store = self._store
         entries = self._open(name, stamp)
-        is_obsolete = {*entries.dots(key)} <= {*map(tuple, obsolete)}
+        is_obsolete = set(entries.dots(key)) <= set(map(tuple, obsolete))
         is_missing = is_obsolete or not entries.live_versions(key)
         is_added = is_missing and stamp > entries.latest_stamp(key)
         if is_added:
@@ -162,7 +162,7 @@ class CacheArbiter:
             name, key, fields = msgpack.unpackb(body)
             total = Total(*fields)
             # A starting member may lack the totals of other members.
-            if [*map(type, total)] == [bytes, str, int, int] and self._shared.readiness.ready:
+            if list(map(type, total)) == [bytes, str, int, int] and self._shared.readiness.ready:
                 with self._store.unlimited():
                     response = msgpack.packb(self._open(name, total.stamp).put_total(key, total))
         self._replication.flush(now)

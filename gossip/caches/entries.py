@@ -69,7 +69,7 @@ class Version(NamedTuple):
     @property
     def token(self) -> bytes | None:
         """The key prefix of the totals, or None if the value is not an integer."""
-        is_integer = type(self.value) is list and [*map(type, self.value)] == [int, bytes]
+        is_integer = type(self.value) is list and list(map(type, self.value)) == [int, bytes]
         return self.value[1] if is_integer else None
 
 
@@ -119,7 +119,7 @@ class CacheEntries:
 
     def dots(self, key: Key) -> list[Dot]:
         """Return the dots of the stored writes of `key`, including deletes and expired writes."""
-        return [*map(dot_of, self._store.entries.get(self.leaf_key(key), ()))]
+        return list(map(dot_of, self._store.entries.get(self.leaf_key(key), ())))
 
     def latest_stamp(self, key: Key) -> int:
         """Return the greatest timestamp among the stored writes of `key`, or 0."""
@@ -136,7 +136,7 @@ class CacheEntries:
         versions = self._versions(leaf_key)
         if len(versions) == 1:
             return versions if self._is_live(versions[0]) else []
-        return [*filter(self._is_live, versions)]
+        return list(filter(self._is_live, versions))
 
     def _is_live(self, version: Version) -> bool:
         now = self._store.clock.current_time()

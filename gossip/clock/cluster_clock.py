@@ -473,7 +473,7 @@ class ClusterClock:
 
     def verify(self, names: Iterable[str]) -> None:
         """Let the next responses of the members `names` decide `verified_time`."""
-        self._unverified = {*names}
+        self._unverified = set(names)
         self._verified_offset = MAX_TIMESTAMP
 
     def verification_request(self, name: str) -> Reading | None:
@@ -583,7 +583,7 @@ class ClusterClock:
 
     def _median_clock(self, voters: int) -> Clock:
         clocks = without_outliers([self._own_clock, *self._sample.clocks.values()], voters)
-        trusted = [*filter(self._is_trusted_clock, clocks)]
+        trusted = list(filter(self._is_trusted_clock, clocks))
         clocks = sorted(trusted or clocks)
         # Of two middle clocks, prefer the clock that has been stable for clearly longer.
         low = clocks[(len(clocks) - 1) // 2]

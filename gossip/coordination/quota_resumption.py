@@ -197,7 +197,7 @@ class QuotaResumption:
 
     def _reserve(self, record: QuotaRecord, now: int) -> None:
         """Send the reservation to the processes of the acceptors that have not been asked yet."""
-        missing = {*record.acceptors}.difference(self._agreed)
+        missing = set(record.acceptors).difference(self._agreed)
         running = [member for member in self._membership.full_members() if member.name in missing]
         unasked = [member for member in running if self._asked.get(member.name) != member.epoch]
         for member in unasked:
@@ -243,7 +243,7 @@ class QuotaResumption:
         """Record that the acceptor `name` has agreed, and resume the record if all have."""
         self._agreed[name] = idle
         record = self._usable_record()
-        if record is None or not self._agreed.keys() >= {*record.acceptors}:
+        if record is None or not self._agreed.keys() >= set(record.acceptors):
             return
         self._record = None
         for _, grants, usage in record.processes:

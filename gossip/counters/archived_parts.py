@@ -93,7 +93,7 @@ class ArchivedParts:
         # the archive, a scan of all keys finds the parts that the store had before. Of the scanned
         # keys, `on_keys_changed` adds those of archived lanes to `unchecked_parts`.
         if self._has_new_lane and not self._unscanned_keys:
-            self._unscanned_keys = [*self._store.entries]
+            self._unscanned_keys = list(self._store.entries)
             self._has_new_lane = False
         if self._unscanned_keys:
             self._writer.on_keys_changed(self._unscanned_keys[-MAX_SCANNED_KEYS_PER_SLICE:])
@@ -134,7 +134,7 @@ class ArchivedParts:
         store = self._store
         blocks: dict[str, dict[int, Totals]] = {}
         removals = []
-        for key in [*islice(tombstones, MAX_TOMBSTONES_PER_SLICE)]:
+        for key in list(islice(tombstones, MAX_TOMBSTONES_PER_SLICE)):
             location = locate(counter_part(key))
             # Archive only a key that has a place in the archive, and still holds a tombstone.
             if location is not None and key in store.entries and not store.is_visible(key):

@@ -225,7 +225,7 @@ class Lanes:
 
     def _check_ownership(self) -> None:
         """Take or give up the lanes in `_unchecked`, according to their records."""
-        for lane in [*self._unchecked]:
+        for lane in list(self._unchecked):
             record = self._records.get(lane)
             takeover = self._takeovers.get(lane)
             if record is None or record.owner != self._store.replica:
@@ -285,7 +285,7 @@ class Lanes:
     def _write(self, lane: str, record: LaneRecord) -> None:
         optional = [record.writer_id] if record.writer_id else []
         self._map.put_essential(
-            lane, [record.owner, [*record.acceptors], record.is_spare, *optional]
+            lane, [record.owner, list(record.acceptors), record.is_spare, *optional]
         )
         self._records[lane] = record
 
@@ -351,7 +351,9 @@ class Lanes:
         for lane in (self._default_lane, *self._owned):
             if lane not in tombstones:
                 continue
-            keys = [*islice(tombstones[lane], MAX_TOMBSTONES_PER_SLICE * self._shared.pacer.slices)]
+            keys = list(
+                islice(tombstones[lane], MAX_TOMBSTONES_PER_SLICE * self._shared.pacer.slices)
+            )
             self._store.remove_tombstones(keys)
             for key in keys:
                 del tombstones[lane][key]
@@ -521,7 +523,7 @@ class Lanes:
         self._check_ownership()
         self._reuse_lane_after_short_run()
         me = self._membership.me
-        lanes = [*self._owned]
+        lanes = list(self._owned)
         # The default lane is worth passing on only if this process is writing in it.
         if self.writer.lane == self.writer.last_used_lane == self._default_lane:
             lanes.append(self._default_lane)
@@ -563,7 +565,7 @@ class Lanes:
         record = self._records[lanes[0]]
         self._write(lane, record._replace(owner=self._store.replica))
         dot, _ = self._map.versions(lane)[0]
-        self._takeovers[lane] = PendingTakeover(dot, {*record.acceptors})
+        self._takeovers[lane] = PendingTakeover(dot, set(record.acceptors))
         self._flush(now)
         for acceptor in record.acceptors:
             self._request_confirmation(lane, acceptor, RETRY_INTERVAL_NS, now)

@@ -299,7 +299,7 @@ class CounterRights:
         # keys in order, and sorting them all at once would take too long. While many keys are
         # unsorted, `key_index.advance` uses the slice to sort some of them, and returns True.
         if not store.in_batch and not store.key_index.advance():
-            counters = [*islice(self._scan or (), MAX_SCANNED_VALUES_PER_SLICE)]
+            counters = list(islice(self._scan or (), MAX_SCANNED_VALUES_PER_SLICE))
             is_scanned = len(counters) < MAX_SCANNED_VALUES_PER_SLICE
             # Add the counters whose rights have changed since the scan began.
             while store.queues.changed_rights and len(counters) < 2 * MAX_SCANNED_VALUES_PER_SLICE:

@@ -40,4 +40,4 @@ class DecryptFailures:
 
     def sources(self) -> list[Source]:
         """Return the tracked hosts, most recent first."""
-        return [*reversed(self._sources.values())]
+        return list(reversed(self._sources.values()))

@@ -158,14 +158,14 @@ class SecureChannel:
     def join_keys(self) -> list[bytes]:
         """Return the join keys to try for decryption, including those removed in the last day."""
         if not self.removed:
-            return [*self._keys]
+            return list(self._keys)
         now = self._wall()
         removed = [derive_join_key(secret) for secret, at in self.removed.items() if now - at < DAY]
         return [*self._keys, *removed]
 
     def next_join_key(self) -> bytes:
         """Return the next join key in turn, because the recipient may know only some secrets."""
-        keys = [*self._keys]
+        keys = list(self._keys)
         removed_at = self.removed.get(self.secret)
         if removed_at is not None and self._wall() - removed_at < DAY:
             # After concurrent changes, the removed secret may be the only one that both sides know.

@@ -97,7 +97,7 @@ def expired_writes(cutoffs: Cutoffs, until: int) -> dict[str, int]:
 
 def encode_cutoffs(cutoffs: Cutoffs) -> Value:
     return [
-        [[*deadline], dict(sorted(held.items())), dict(sorted(resumed.items())), *flags]
+        [list(deadline), dict(sorted(held.items())), dict(sorted(resumed.items())), *flags]
         for deadline, held, resumed, *flags in cutoffs.values()
     ]
 

@@ -86,7 +86,7 @@ class ExpiryCommands:
         store = self._store
         prefix = data_prefix(name)
         has_deadline = self._current(name) is not None
-        visible = [*store.keys(prefix)]
+        visible = list(store.keys(prefix))
         hidden = self._hidden.keys(prefix)
         store.remove(visible + hidden)
         if has_deadline or hidden:

@@ -134,7 +134,7 @@ def _apply_final_cutoffs(state: ExpiredName, stored: Cutoffs, passed: set[int]) 
 
 def _apply_drops(state: ExpiredName, dropped: list[Cutoff]) -> None:
     state.expired_at = max(state.expired_at, *(cutoff.time for cutoff in dropped))
-    state.unpublished = [*merge_cutoffs(state.unpublished + dropped).values()]
+    state.unpublished = list(merge_cutoffs(state.unpublished + dropped).values())
 
 
 def _merge_unpublished(state: ExpiredName, stored: Cutoffs) -> None:

@@ -73,7 +73,7 @@ class RemovalSteps:
                 self._names.refresh(name)
                 return Wait.NOTHING
             return Wait.NEXT_SLICE
-        elif may_confirm and (confirmed := [*self._newly_confirmed(state)]):
+        elif may_confirm and (confirmed := list(self._newly_confirmed(state))):
             self._writer.add(name, *confirmed)
         self._writer.publish(name)
         return self._remove_or_wait(name, max_keys) if name in self._names.expired else Wait.NOTHING

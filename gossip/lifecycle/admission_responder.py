@@ -213,4 +213,4 @@ class AdmissionResponder:
         oldest = nsmallest(
             MAX_CLAIMS_PER_ADMISSION, others, key=lambda c: (c.name not in urgent, c.epoch)
         )
-        return [encode_claims([*map(encode_claim, oldest)])] if oldest else []
+        return [encode_claims(list(map(encode_claim, oldest)))] if oldest else []

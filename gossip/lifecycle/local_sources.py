@@ -39,7 +39,7 @@ class LocalSources:
 
     def expect(self, processes: Iterable[Address], now: int, *, shares_directory: bool) -> None:
         """Wait for `processes`, and with `shares_directory` for the driver to read their disks."""
-        self.unresponsive = [*processes]
+        self.unresponsive = list(processes)
         self.has_unread_directories = shares_directory
         self._deadline = now + (UNCOMMITTED_WAIT_NS if shares_directory else SOURCE_TIMEOUT_NS)
 
@@ -84,7 +84,7 @@ class StartupPlacement(Placement):
 
     def expect_directories(self, ids: Iterable[str]) -> None:
         """Replace `expected_directories`."""
-        self.expected_directories = {*ids}
+        self.expected_directories = set(ids)
         self.invalidate()
         self.refresh()
 

@@ -21,7 +21,7 @@ def should_wait_for_shards(handoff: Handoff, rebalancer: Rebalancer, now: int) -
     rebalancer.placement.refresh()
     if not handoff.may_extend(now) or not progress.has_transferable_replicas():
         return False
-    recipients = [*filter(may_store, handoff.remaining_members())]
+    recipients = list(filter(may_store, handoff.remaining_members()))
     if recipients and handoff.check_progress(now):
         return True
     # A suspected recipient soon either responds or is replaced by another member.

@@ -126,10 +126,10 @@ class FallbackPaths:
         if self._table_version == self._membership.version:
             return
         self._table_version = self._membership.version
-        for name, (member, _) in [*self.sources.items()]:
+        for name, (member, _) in list(self.sources.items()):
             if not self._is_current(member):
                 del self.sources[name]
-        for name, fallback in [*self._fallbacks.items()]:
+        for name, fallback in list(self._fallbacks.items()):
             if not self._is_current(fallback.member):
                 self._remove(name)
 

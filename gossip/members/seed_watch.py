@@ -125,7 +125,7 @@ class SeedWatch:
         self._vacated_at = {at: self._vacated_at[at] for at in vacant if at in self._vacated_at}
         if not self._vacated_at:
             return
-        addresses = [*self._vacated_at]
+        addresses = list(self._vacated_at)
         delay = POLL_INTERVAL_NS
         if not self._is_permanent_poller():
             is_chosen = self._random.random() * len(self._membership) < MAX_RECENT_POLLERS

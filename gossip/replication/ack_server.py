@@ -84,7 +84,7 @@ class AckServer:
 
     def on_merged(self, now: int) -> None:
         """Respond to the requests whose updates have arrived."""
-        for name, queue in [*self._waiting.items()]:
+        for name, queue in list(self._waiting.items()):
             for _ in range(len(queue)):
                 waiting = queue.popleft()
                 if self._store.context.covers(waiting.updates):

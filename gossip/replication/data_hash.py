@@ -99,6 +99,6 @@ class DataHash:
             fingerprint = store.context.fingerprint()
             self._context_digest = blake2b(fingerprint, digest_size=CONTEXT_HASH_BYTES).digest()
             self.context_copy = None
-        self.uncommitted = [] if committed is None else [*store.context.beyond(committed)]
+        self.uncommitted = [] if committed is None else list(store.context.beyond(committed))
         self._version = store.version
         self._committed = committed

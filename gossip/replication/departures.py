@@ -67,7 +67,7 @@ class Departures:
             if claim is None or not has_disk(claim.extensions):
                 self._stopped.setdefault(name, CausalContext())
                 self._were_absent.add(name)
-        for name in [*self._stopped]:
+        for name in list(self._stopped):
             claim = membership.get(name)
             # A member that has returned may leave again before its first report arrives.
             has_returned = claim is not None and claim is not membership.me and claim.state.running

@@ -95,7 +95,7 @@ class FailureNotices:
             published = _parse(self._map.get_including_expired(claim.name))
             version = claim.epoch, claim.incarnation
             if _needs_notice(claim) and published < version:
-                self._map.put_essential(claim.name, [*version], ttl)
+                self._map.put_essential(claim.name, list(version), ttl)
             elif published < version or (published == version and claim.state is LEFT):
                 self._store.remove([self._map.store_key(claim.name)])
 

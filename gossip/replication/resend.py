@@ -26,11 +26,11 @@ def resend_updates(store: Store, outbox: Outbox, member: Claim, dots: CausalCont
     """Queue the keys that `dots` changed for `member`, followed by a request for its context."""
     newest_first = (
         (replica, counter)
-        for replica, low, high in reversed([*dots.spans()])
+        for replica, low, high in reversed(list(dots.spans()))
         for counter in range(high, low - 1, -1)
     )
     keys: dict[bytes, tuple[Span, ...]] = {}
-    for replica, counter in reversed([*islice(newest_first, MAX_RESENT_DOTS)]):
+    for replica, counter in reversed(list(islice(newest_first, MAX_RESENT_DOTS))):
         if (key := store.log.get(replica, {}).get(counter)) is not None:
             keys[key] = (*keys.get(key, ()), (replica, counter, counter))
     fragments = store.encode_messages(keys, outbox.max_fragment_bytes, is_recent=True)

@@ -140,11 +140,11 @@ class StoreRestore:
             while low is not None and low != end:
                 # A waiting batch has written to the store, but may still be rolled back.
                 self._store.abort_open_batch()
-                keys = [*islice(self._store.range_merger.keys((low, end)), MAX_RANGE_KEYS + 1)]
+                keys = list(islice(self._store.range_merger.keys((low, end)), MAX_RANGE_KEYS + 1))
                 high = keys.pop() if len(keys) > MAX_RANGE_KEYS else end
                 saved_keys = (*chunk.entries, *chunk.key_contexts)
                 keys += [key for key in saved_keys if low <= key and (high is None or key < high)]
-                leaves = [self._join_leaf(key, chunk) for key in sorted({*keys})]
+                leaves = [self._join_leaf(key, chunk) for key in sorted(set(keys))]
                 yield (low, high), chunk, leaves
                 low = high
 
@@ -199,7 +199,7 @@ class StoreRestore:
             if key.startswith(DEADLINES_SECTION):
                 self._deadlines.read_merged(name_of(key), next(group).merged)
             elif not key.startswith(INTERNAL_KEY_PREFIX) and self.is_selected(key):
-                self._planner.preview(key, [*group], tally, is_protected)
+                self._planner.preview(key, list(group), tally, is_protected)
             if index % RESTORE_SLICE_ENTRIES == 0:
                 yield
 

@@ -54,7 +54,7 @@ class Selection:
     """The entries that any of the given selectors refers to."""
 
     def __init__(self, selectors: Iterable[bytes]) -> None:
-        self._selectors = {*selectors}
+        self._selectors = set(selectors)
         self._prefixes = {selector[:MAP_PREFIX_BYTES] for selector in self._selectors}
 
     def has(self, key: bytes) -> bool:

@@ -57,7 +57,7 @@ class OperationHistory:
 
     def erase(self, is_selected: Callable[[bytes], bool], max_stamp: int) -> None:
         """Forget the operations with a timestamp up to `max_stamp` on the selected keys."""
-        for key, stamp in [*self._records]:
+        for key, stamp in list(self._records):
             if stamp <= max_stamp and is_selected(key):
                 operation, _ = self._records.pop((key, stamp))
                 self._by_id.pop(operation.id, None)

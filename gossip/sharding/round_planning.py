@@ -161,7 +161,7 @@ class RoundPlanner:
         replicas = self._replicas
         progress = self._leave_progress
         held = placement.assigned_shards(self._membership.me.name)
-        endangered = {*progress.endangered_shards()} if is_leaving else ()
+        endangered = set(progress.endangered_shards()) if is_leaving else ()
         # A leaving member keeps these replicas as spares, so their handoff ends without a drop.
         kept = placement.dependent_on_self() if is_leaving else 0
         asked = {}
@@ -227,7 +227,7 @@ class RoundPlanner:
         me = self._membership.me.name
         complete = [name for name in placement.complete_replica_members(shard_id) if name != me]
         # If all holders have caught up, their confirmations can finish the handoff.
-        if holders and {*complete}.issuperset(holders):
+        if holders and set(complete).issuperset(holders):
             return holders
         if is_endangered:
             # Only a complete replica can take the place of a complete one.

@@ -57,7 +57,7 @@ class SnapshotEncoder:
 
     def table_chunks(self) -> Iterator[bytes]:
         """Yield the chunks that follow the last snapshot."""
-        writers = [*self._table.writers.values()]
+        writers = list(self._table.writers.values())
         for start in range(0, len(writers), WRITERS_PER_CHUNK):
             rows = b85encode(encode_writers(writers[start : start + WRITERS_PER_CHUNK])).decode()
             yield encode(STORE, Fragment({}, CausalContext([(TABLE_PREFIX + rows, 1, 1)])))

@@ -75,7 +75,7 @@ class SnapshotRequests:
                 for shard_id, (flags, seen) in zip(summaries, response.reports, strict=True)
             }
 
-        request = [RequestType.COMPARE_CONTEXTS, [*summaries], [*summaries.values()]]
+        request = [RequestType.COMPARE_CONTEXTS, list(summaries), list(summaries.values())]
         parse = partial(parse_comparison, [None] * len(summaries))
         self._send(name, request, parse, to_states, on_done, now)
 
@@ -98,7 +98,7 @@ class SnapshotRequests:
             return advanced
 
         summaries = [snapshot.summary() for snapshot in snapshots.values()]
-        request = [RequestType.FETCH, [*snapshots], summaries]
+        request = [RequestType.FETCH, list(snapshots), summaries]
         self._send(name, request, partial(parse_fetched, snapshots), merge, on_done, now)
 
     def push(

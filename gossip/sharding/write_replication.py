@@ -138,7 +138,7 @@ class WriteReplicator:
         names = [name for name in placement.write_targets(shard) if name != me]
         job = ReplicationJob(request, dot, leaf, applied, origin, names)
         shortfall = request.required_acks - len([me, *filter(placement.is_alive, names)])
-        self._replicate(job, names + self._fallbacks(job, shortfall, {*names}), now)
+        self._replicate(job, names + self._fallbacks(job, shortfall, set(names)), now)
         self._when_saved(partial(self._count_confirmation, job, me), now)
 
     def _fallbacks(self, job: ReplicationJob, count: int, excluded: set[str]) -> list[str]:

@@ -79,7 +79,7 @@ def check(selection: Where) -> None:
             f"a filter can have at most {MAX_CONDITIONS} names and {MAX_CONDITIONS} conditions, "
             f"got {len(names)} and {len(conditions)}"
         )
-    texts: list[Any] = [*names]
+    texts: list[Any] = list(names)
     for key, _, text in conditions:
         texts += [key, text]
     if not all(type(text) is str for text in texts):

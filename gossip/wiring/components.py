@@ -229,7 +229,7 @@ class Components:
         )
         saved = self.persistence.open_timed_record(CLOCK_KEY, lambda _: self.clock.save()._asdict())
         self.clock.resume(
-            SavedClock(**saved) if saved.keys() == {*SavedClock._fields} else None,
+            SavedClock(**saved) if saved.keys() == set(SavedClock._fields) else None,
             options.suspended_for,
             is_new=self.persistence.is_first_run and not store.context,
         )

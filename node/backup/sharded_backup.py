@@ -71,7 +71,7 @@ class SnapshotReader:
         return bool(self._sources)
 
     async def _locate(self, shard_ids: Collection[int]) -> None:
-        missing = {*shard_ids}
+        missing = set(shard_ids)
         while True:
             for shard_id, sources in (await self._find_replicas(sorted(missing))).items():
                 missing.remove(shard_id)

@@ -287,7 +287,7 @@ class ShardRestore:
     def _recipients(self, shard_id: int) -> list[str]:
         """Return the complete replicas of a shard, and its holders if these are too few."""
         placement = self._calls.placement()
-        names = [*filter(placement.is_alive, placement.complete_replica_members(shard_id))]
+        names = list(filter(placement.is_alive, placement.complete_replica_members(shard_id)))
         # Only a complete replica knows which entries have been deleted, so wait for one.
         if 0 < len(names) < placement.replication_factor:
             holders = filter(placement.is_alive, placement.holders(shard_id))
@@ -303,7 +303,7 @@ class ShardRestore:
         return (
             any(confirmed.values())
             and len(confirmed) >= len(placement.holders(shard_id))
-            and confirmed.keys() >= {*self._recipients(shard_id)}
+            and confirmed.keys() >= set(self._recipients(shard_id))
         )
 
     async def _deliver(self, by_name: dict[str, Snapshots], confirmed: Confirmed) -> bool:

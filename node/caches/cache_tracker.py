@@ -336,7 +336,7 @@ class CacheTracker:
                 self._changed, self._is_awake = trio.Event(), False
                 if (limits := self._store.limits) is not None:
                     await self._evict_share(self.free, self._node.apply(limits.excess))
-                for cache in [*self._caches.values()]:
+                for cache in list(self._caches.values()):
                     if cache.max_bytes is not None:
                         excess = cache.bytes - cache.max_bytes
                         await self._evict_share(partial(self.shrink, cache), excess)

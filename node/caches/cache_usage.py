@@ -130,7 +130,7 @@ class CacheUsage:
         """Return the least recently used keys, except those that `protection` covers."""
         queues = self.queues if protection is None else self.queues[protection + 1 :]
         # Each copy is a single C call, during which no signal handler can read and move an entry.
-        heads = [[*islice(queue.items(), max_entries + len(spared))] for queue in queues]
+        heads = [list(islice(queue.items(), max_entries + len(spared))) for queue in queues]
         keys: list[bytes] = []
         for key, value in sorted(chain(*heads), key=itemgetter(1)):
             if len(keys) == max_entries or enough_bytes <= 0:

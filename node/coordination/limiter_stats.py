@@ -38,7 +38,7 @@ class LimiterStats:
         """Return the response to a `LIMITER_STATS_TOPIC` query: the latest limiters that fit."""
         rows: list[Any] = []
         remaining_bytes = MAX_RESPONSE_BYTES
-        for (name, rate, per), counts in reversed([*self._counts.items()]):
+        for (name, rate, per), counts in reversed(list(self._counts.items())):
             admitted = min(counts[True], MAX_COUNT)
             rejected = min(counts[False], MAX_COUNT)
             row = [name[:MAX_NAME_LENGTH], rate, per, admitted, rejected]

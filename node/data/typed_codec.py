@@ -145,7 +145,7 @@ class Codec:
                 raise ValueError(
                     f"expected {type(read).__name__}{place}, got {type(written).__name__}{loss}"
                 )
-        return [*paths]
+        return list(paths)
 
     def _encode_alternative(self, value: Any) -> Encoded | None:
         """Return the readable alternative to the default form that loses least, if there is any."""
@@ -233,7 +233,7 @@ def _to_json_with_bytes(dumped: Any) -> Any:
         keys = to_jsonable_python(dict.fromkeys(dumped))
         return dict(zip(keys, map(_to_json_with_bytes, dumped.values()), strict=True))
     if isinstance(dumped, COLLECTIONS):
-        return [*map(_to_json_with_bytes, dumped)]
+        return list(map(_to_json_with_bytes, dumped))
     return dumped if type(dumped) in SCALARS else to_jsonable_python(dumped)
 
 

@@ -234,7 +234,7 @@ class Comparison:
         # Equal elements are partners. The rest are paired in the order of their common fields.
         partners = {element: element for element in read}
         kept = [element for element in written if element in partners]
-        names = [fields_of(cls) for cls in {*map(type, written ^ read)}]
+        names = [fields_of(cls) for cls in set(map(type, written ^ read))]
         key = partial(_sort_key, sorted(set.intersection(*names)) if names else [])
         changed = sorted(written - read, key=key)
         results = sorted(read - written, key=key)
@@ -279,7 +279,7 @@ def _sort_key(common_fields: list[str], element: object) -> list[str]:
 
 def _is_unsorted(mapping: Mapping[Any, Any]) -> bool:
     """Return whether the store, which sorts keys, would change the order of `mapping`."""
-    keys = [*to_jsonable_python(dict.fromkeys(mapping), serialize_unknown=True)]
+    keys = list(to_jsonable_python(dict.fromkeys(mapping), serialize_unknown=True))
     return keys != sorted(keys)
 
 
@@ -292,7 +292,7 @@ def _compare_datetimes(written: datetime, read: datetime) -> Differences:
 def _are_same_instants(written: Sequence[Any], read: Sequence[Any]) -> bool:
     """Compare sequences of datetimes in bulk, which takes half as long."""
     try:
-        return {*map(type, read)} == {datetime} and not any(map(sub, written, read))
+        return set(map(type, read)) == {datetime} and not any(map(sub, written, read))
     except TypeError:
         return False
 

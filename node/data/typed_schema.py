@@ -62,7 +62,7 @@ class SchemaFacts:
 
     def __init__(self, schema: Any) -> None:
         # The schema contains all its definitions, so this walk need not follow references.
-        parts = [*_walk(schema, {}, into_records=True)]
+        parts = list(_walk(schema, {}, into_records=True))
         self.definitions: dict[str, Schema] = {part["ref"]: part for part in parts if "ref" in part}
         self.needs_json_mode = any(part["type"] in JSON_MODE_SCHEMAS for part in parts)
         self.has_bytes = any(part["type"] == "bytes" for part in parts)
@@ -73,7 +73,7 @@ class SchemaFacts:
         self.classes = _classes(parts)
         """The models, dataclasses, named tuples and enums."""
         self.unions = [
-            _classes([*_walk(part["choices"], self.definitions, into_records=False)])
+            _classes(list(_walk(part["choices"], self.definitions, into_records=False)))
             for part in parts
             if part["type"] in ("union", "tagged-union")
         ]
@@ -147,7 +147,7 @@ def alias_paths(alias: Any) -> list[Path]:
     """Convert the schema of a plain alias, an `AliasPath` or `AliasChoices` to a list of paths."""
     if isinstance(alias, str):
         return [[alias]]
-    return [*alias] if isinstance(alias[0], list) else [alias]
+    return list(alias) if isinstance(alias[0], list) else [alias]
 
 
 def _walk(schema: Any, definitions: dict[str, Schema], *, into_records: bool) -> Iterator[Schema]:

@@ -141,7 +141,7 @@ class Watchers:
                 mirror.notice(key)
             # An event carries the whole map, so the changes to its leaves are coalesced.
             watched_key = section
-        matches = [*self._by_name[name]] if name in self._by_name else []
+        matches = list(self._by_name[name]) if name in self._by_name else []
         name_length = len(name)
         for length in self._prefix_lengths:
             if length > name_length:

@@ -212,7 +212,7 @@ async def _request_confirmations(
                 confirmations[process] = confirmation
 
     await ask(ERASURE_TOPIC, None)
-    for process, confirmation in [*confirmations.items()]:
+    for process, confirmation in list(confirmations.items()):
         # The list may have been cut to fit in a datagram. A direct query has no such limit.
         if len(confirmation.directories) == MAX_REPORTED_DIRECTORIES:
             await ask(DIRECT_ERASURE_TOPIC, [process.name])
@@ -234,7 +234,7 @@ def _missing_members(
         if not confirmation.has_tombstones:
             # The member may have stopped since it confirmed.
             wiped.add(process.directory_id)
-    uncleared = {*sharded.waiting()}
+    uncleared = set(sharded.waiting())
     # Start with the absent members that may have the data: failed members, members for which
     # tombstones are kept, and members that may have sharded entries. Running members follow below.
     names = {*roster.with_data_in_memory(), *peer.stability.awaited(node.now()), *uncleared}

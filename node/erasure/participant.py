@@ -369,7 +369,7 @@ async def has_unknown_directory(shared_dir: SharedDataDir, known_ids: Iterable[s
     paths = [shared_dir.path(number) for number in shared_dir.claim_scan() if number != TOP_LEVEL]
 
     def read_ids() -> Counter[str]:
-        disk_keys = [*map(DiskKey, shared_dir.secrets)]
+        disk_keys = list(map(DiskKey, shared_dir.secrets))
         # Count the IDs, because several may be empty: a new directory receives a copy of the data
         # before its member saves the identity from which the ID is derived.
         ids: Counter[str] = Counter()

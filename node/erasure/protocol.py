@@ -63,7 +63,7 @@ class Confirmation(NamedTuple):
         limit = MAX_REPORTED_DIRECTORIES if topic == ERASURE_TOPIC else None
         awaited = self.awaited[:MAX_REPORTED_MEMBERS]
         directories = self.directories[:limit]
-        return [self.has_tombstones, [*awaited], [*directories]]
+        return [self.has_tombstones, list(awaited), list(directories)]
 
     @classmethod
     def from_payload(cls, payload: Any) -> Confirmation | None:

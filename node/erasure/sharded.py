@@ -67,7 +67,7 @@ async def collect_responses(
 
     @trio.lowlevel.enable_ki_protection
     async def cancel_when_none_is_pending() -> None:
-        pending = {*asked.values()}
+        pending = set(asked.values())
         while pending:
             await trio.sleep(MEMBER_POLL_SECONDS)
             pending = pending.intersection(peer.roster.processes().values()) - responses.keys()
@@ -223,7 +223,7 @@ class ShardedErasure:
             if answers.silent:
                 # Ask the silent members again in the next run, but no longer wait for them now.
                 self._clearance.on_no_response(answers.silent)
-                recipients = [*reports]
+                recipients = list(reports)
             if not reports:
                 return
             if until is None:
@@ -282,7 +282,7 @@ class ShardedErasure:
         if not self._clearance.after_last_run.missed:
             for name in names:
                 peer.shard_names.remove(name)
-        self.has_kept_names = not {*names}.isdisjoint(map_names(peer))
+        self.has_kept_names = not set(names).isdisjoint(map_names(peer))
 
     def _uncleared(self) -> list[str]:
         """Return the running and the failed members that may still have a selected entry."""

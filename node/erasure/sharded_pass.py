@@ -49,7 +49,7 @@ def map_names(peer: Peer) -> Iterable[str]:
 async def has_unnamed_maps(peer: Peer, target: ErasureTarget) -> bool:
     """Return whether `peer` stores a map that may match `target`, but whose name is unknown."""
     if target.is_prefix and target.name:
-        for shard_id in [*peer.rebalancer.replicas.by_shard]:
+        for shard_id in list(peer.rebalancer.replicas.by_shard):
             if prefixes := peer.shard_eraser.prefixes_in(shard_id):
                 if not prefixes <= peer.shard_names.by_prefix.keys():
                     return True
@@ -118,7 +118,7 @@ async def erase_local_entries(
     # The requests in flight may carry entries to other members, and their responses may bring some
     # here. So wait for them between two scans.
     for _ in range(2):
-        for shard_id, replica in [*peer.rebalancer.replicas.by_shard.items()]:
+        for shard_id, replica in list(peer.rebalancer.replicas.by_shard.items()):
             if replica.shard.seen:
                 calls.run(partial(erase_shard, shard_id))
                 await trio.lowlevel.checkpoint()
@@ -129,4 +129,4 @@ async def erase_local_entries(
     if disk is not None:
         await disk.flush()
     has_unnamed = await has_unnamed_maps(peer, target)
-    return [*PassReport(erased_keys, latest, hash_selectors(selectors), has_unnamed)]
+    return list(PassReport(erased_keys, latest, hash_selectors(selectors), has_unnamed))

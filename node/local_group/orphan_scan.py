@@ -108,7 +108,7 @@ class OrphanScan:
             while True:
                 # Recover concurrently, because a shard may need several subdirectories. A temporary
                 # member may also be waiting for a subdirectory that only a later scan finds unused.
-                for number in sorted({*numbers} - self._recovering):
+                for number in sorted(set(numbers) - self._recovering):
                     self._recovering.add(number)
                     self._unannounced.add(number)
                     nursery.start_soon(self._recover_if_changed, number)

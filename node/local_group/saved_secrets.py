@@ -86,7 +86,7 @@ class SavedSecrets:
     def __init__(self, directory: Path, disk_secrets: Sequence[bytes]) -> None:
         self.path = _choose_file(directory)
         self._directory = LockDirectory(directory)
-        self._keys = [*map(DiskKey, disk_secrets)]
+        self._keys = list(map(DiskKey, disk_secrets))
         self._key_id = self._keys[0].id if self._keys else 0
         self._content = b""
         self.secrets: list[Secret] = []
@@ -108,7 +108,7 @@ class SavedSecrets:
         known: dict[bytes, Secret] = {}
         for secret in sorted((*self.secrets, *secrets)):
             known.setdefault(secret.text, secret)
-        self.secrets = [*known.values()]
+        self.secrets = list(known.values())
         del self.secrets[1:-MAX_FORMER_SECRETS]
 
     @asynccontextmanager

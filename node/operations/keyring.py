@@ -77,7 +77,7 @@ class Keys(Handle):
             return []
         settings = await self._configured_secrets(keys)
         running = {self._peer().name, *self._peer().roster.running()}
-        synced = tuple(sorted(running - {*keys.unsynced_members()}))
+        synced = tuple(sorted(running - set(keys.unsynced_members())))
         return [
             Secret(id_, synced, tuple(sorted(name for name in settings if settings[name] == id_)))
             for id_ in (secret_id(secret).hex() for secret in keys.ring.secrets)

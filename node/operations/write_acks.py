@@ -90,7 +90,7 @@ def _request(
     """Ask the members `names` to acknowledge `updates`, and the members `disks` to commit them."""
     # The confirmation of the only requested commit also serves as that member's acknowledgment.
     if len(disks) == 1:
-        names = {*names}.difference(disks)
+        names = set(names).difference(disks)
     peer.ack_client.request(updates, names, disks, now)
     peer.flush(now)
 

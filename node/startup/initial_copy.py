@@ -43,7 +43,7 @@ async def copy_initial_data(disk: Disk, shared_dir: SharedDataDir) -> None:
         if disk_usage(source).free < 2 * _database_size(source) * (1 + len(shared_dir.in_use)):
             return
         records = await run_in_thread_or_inline(_read_store, source, shared_dir.secrets)
-        await disk.write({**records})
+        await disk.write(dict(records))
         disk.recovered.update(records)
     # The WAL has grown to the size of the data.
     await disk.scrub()
@@ -57,7 +57,7 @@ def _database_size(directory: Path) -> int:
 
 def _read_store(directory: Path, secrets: Sequence[bytes]) -> dict[bytes, bytes]:
     """Return the store's records, or nothing if shards may account for the database's size."""
-    disk_keys = [*map(DiskKey, secrets)]
+    disk_keys = list(map(DiskKey, secrets))
     if summarize(read_snapshot(directory, disk_keys, summary_keys())).has_shards:
         return {}
     records = read_snapshot(directory, disk_keys)

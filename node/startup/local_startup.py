@@ -168,7 +168,7 @@ class LocalStartup:
             return sum(high - low + 1 for _, low, high in spans)
 
         paths = [path for path in summaries if path not in skipped]
-        while paths := [*filter(count_missing, paths)]:
+        while paths := list(filter(count_missing, paths)):
             # Prefer to receive the updates from a running member, which is faster than the disk.
             is_early = trio.current_time() < grace_ends_at
             may_arrive = peer.is_range_syncing or (is_early and peer.roster.running_full_members())
@@ -224,7 +224,7 @@ class LocalStartup:
         summaries: dict[Path, saved_state.Summary] = {}
 
         def read() -> None:
-            self._disk_keys = self._disk_keys or [*map(DiskKey, shared_dir.secrets)]
+            self._disk_keys = self._disk_keys or list(map(DiskKey, shared_dir.secrets))
             wanted = saved_state.summary_keys()
             for path in paths:
                 try:

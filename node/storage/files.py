@@ -79,7 +79,7 @@ def find_unencrypted(directories: Iterable[Path], secrets: Sequence[bytes]) -> l
     Raises `StartError` if any database needs a key that is not in `secrets`, even if `secrets` is
     empty.
     """
-    keys = [*map(DiskKey, secrets)]
+    keys = list(map(DiskKey, secrets))
     unencrypted = []
     for directory in directories:
         has_remnants, key_id = read_header(directory)

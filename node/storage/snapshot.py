@@ -58,7 +58,7 @@ def _read(
             records, _ = read_verified(database, file_id_of(path), disk_keys)
             return records
         disk_key = find_key(stored_key_id(database), disk_keys)
-        row_keys = wanted if disk_key is None else [*disk_key.seal(dict.fromkeys(wanted))]
+        row_keys = wanted if disk_key is None else list(disk_key.seal(dict.fromkeys(wanted)))
         select = "SELECT key, value FROM records WHERE typeof(value) = 'blob' AND key IN"
         rows: dict[bytes, bytes] = {}
         for batch in batches(row_keys, MAX_ROWS_PER_STATEMENT):

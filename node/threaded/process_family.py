@@ -197,7 +197,7 @@ def _is_inheriting() -> bool:
 def _names_in_parent(application: str | None) -> list[str]:
     return [
         key[-1]
-        for key, pid in [*_current_process()._config.items()]
+        for key, pid in list(_current_process()._config.items())
         if type(key) is tuple and key[:2] == ("coterie", application) and pid != os.getpid()
     ]
 

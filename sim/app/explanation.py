@@ -170,7 +170,7 @@ def _final_values(history: History, shown: Selection) -> list[str]:
         groups: dict[str, tuple[Any, list[str]]] = {}
         for name, values in history.values.items():
             groups.setdefault(repr(values[place]), (values[place], []))[1].append(name)
-        distinct = [*groups.values()]
+        distinct = list(groups.values())
         readings = (
             f"{_value(place, value, distinct[index - 1][0])} on {' '.join(nodes)}"
             for index, (value, nodes) in enumerate(distinct)

@@ -173,7 +173,7 @@ class FaultInjector:
 
     async def _partition(self, words: list[str], seconds: float) -> None:
         index = words.index(">" if ">" in words else "|")
-        links = [*product(words[:index], words[index + 1 :])]
+        links = list(product(words[:index], words[index + 1 :]))
         if words[index] == "|":
             links += [(target, source) for source, target in links]
         cut = self._cluster.cut(links)

@@ -536,7 +536,7 @@ def _ttl(payload: Payload, peer: Peer) -> float:
 
 
 def _place_of(key: bytes) -> Place:
-    *_, last = steps = [*walk(key, TYPES)]
+    *_, last = steps = list(walk(key, TYPES))
     names = tuple(decode_key(step.name) for step in steps)
     kind = last.kind.NAME
     if kind == "map":

@@ -33,7 +33,7 @@ class Pauses(trio.abc.Instrument):
         """Run no further task whose `current_process` is `process`."""
         self._held.setdefault(process, [])
         trio.lowlevel.add_instrument(self)
-        for task in [*run_queue(SimError)]:
+        for task in list(run_queue(SimError)):
             self.task_scheduled(task)
 
     def resume(self, process: Hashable) -> None:

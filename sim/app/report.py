@@ -63,7 +63,7 @@ def render_failure(run: Run, error: BaseException, explanation: str, command: st
             "command": command,
             "seed": run.seed,
             "traceHash": run.trace_hash,
-            "nodes": [*indexes],
+            "nodes": list(indexes),
             "end": end,
             "sent": sum(record.kind in (Kind.DELIVER, Kind.LOSE, Kind.REFUSE) for record in log),
             "violations": [],

@@ -68,7 +68,7 @@ def shrink(original: Attempt, execute: Callable[[Supervisor], Attempt]) -> tuple
             results[key] = is_same_run and not places.isdisjoint(_places(attempt.error))
             if results[key]:
                 best = attempt
-                faults = [*kept]
+                faults = list(kept)
         return results[key]
 
     summary = (

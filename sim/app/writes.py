@@ -158,7 +158,7 @@ def mark_lost_writes(all_writes: list[AppWrite], survivors: set[Dot]) -> None:
         if place.kind in LAST_WRITER_WINS:
             ranked = [write for write in writes if not write.is_removal]
             ranked.sort(key=lambda write: (write.stamp, write.dot))
-            replaced = {*map(id, _replaced_knowingly(ranked, writes))}
+            replaced = set(map(id, _replaced_knowingly(ranked, writes)))
             for index, write in enumerate(ranked[:-1]):
                 # A write reappears if its winner expires.
                 if id(write) not in replaced and write.dot not in survivors:

@@ -435,7 +435,7 @@ class DataChecker:
 
     def _differ_in_losers(self, store: Store, key: bytes, entry: Entry, other: Entry) -> bool:
         """Return whether two leaves have the same winner, and differ only in deleted puts."""
-        shared = {*dots_of(entry)} & {*dots_of(other)}
+        shared = set(dots_of(entry)) & set(dots_of(other))
         losers = [write for write in (*entry, *other) if dot_of(write) not in shared]
         if not (entry and other and losers and values_equal(entry[0], other[0])):
             return False
@@ -483,7 +483,7 @@ class DataChecker:
 
     def _check_digest(self, host: Host, peer: Peer, context: CausalContext, now: int) -> None:
         """Check that equal contexts have equal digests and vice versa, across the whole run."""
-        context_hash = blake2b(repr([*context.spans()]).encode(), digest_size=16).digest()
+        context_hash = blake2b(repr(list(context.spans())).encode(), digest_size=16).digest()
         digest = peer.digest()
         if context_hash not in self._state_by_context:
             self._state_by_context[context_hash] = digest, host.name, _live_leaves(peer.store)

@@ -36,7 +36,7 @@ def check_current_state(
     `intact` means that the network has never corrupted a datagram.
     """
     running = [host for host in hosts if host.running]
-    expected_drops = {*EXPECTED_DROP_REASONS}
+    expected_drops = set(EXPECTED_DROP_REASONS)
     if any(host.hostname for host in hosts):
         # A member without a configured name may change its name while datagrams are in flight.
         expected_drops.add("not for us")
@@ -73,7 +73,7 @@ def _check_digests(hosts: Sequence[Host], may_differ: MayDiffer, now: int) -> It
     for host in hosts:
         peer = host.process
         digest = peer.digest()
-        other, expected = first_by_context.setdefault((*peer.context().spans(),), (host, digest))
+        other, expected = first_by_context.setdefault(tuple(peer.context().spans()), (host, digest))
         if digest != expected and not may_differ(peer.store, other.process.store, now):
             yield Rule.EQUAL_STATE, host, f"digest {digest}, but {expected} at {other.name}"
 

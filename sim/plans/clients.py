@@ -67,7 +67,9 @@ class Client:
             return  # The call created no updates.
         updates = replica, self._last_counter + 1, last_counter
         syncing = is_syncing(self._peer.store)
-        self._oracle.record(self._host, [*self._changes()], updates, self._now, is_syncing=syncing)
+        self._oracle.record(
+            self._host, list(self._changes()), updates, self._now, is_syncing=syncing
+        )
         if action_name in ("decrement", "transfer"):
             target = write_target(action_name, arguments)
             if target.kind == "bounded":

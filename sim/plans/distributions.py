@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 def weighted_choice(random: Random, weights: Mapping[T, float]) -> T:
     """Return a key of `weights`, with a probability proportional to its value."""
-    return random.choices([*weights], [*weights.values()])[0]
+    return random.choices(list(weights), list(weights.values()))[0]
 
 
 def log_uniform(random: Random, low: float, high: float) -> float:

@@ -232,7 +232,7 @@ def check_rights(sim: Simulation, core: Sequence[Host]) -> None:
 
 def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
     """Check that a converged, idle core sends no more than background traffic."""
-    peers = [*_peers(sim, core).values()]
+    peers = list(_peers(sim, core).values())
     timing = peers[0].components.timing
     period = QUIET_PROBE_INTERVALS * max(timing.probe_interval, timing.gossip_interval) / SECOND
     keys = [peer.components.channel.sessions.public for peer in peers]

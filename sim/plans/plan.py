@@ -139,7 +139,7 @@ class Plan:
         check_table(
             values.get("timing", {}), "timing", {declared.name for declared in fields(Timing)}
         )
-        check_table(values.get("thresholds", {}), "thresholds", {*THRESHOLDS})
+        check_table(values.get("thresholds", {}), "thresholds", set(THRESHOLDS))
         steps = values.get("steps", [])
         if type(steps) is not list:
             raise PlanError(f"steps must be a list, got {steps!r}")

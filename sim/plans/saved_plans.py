@@ -51,7 +51,7 @@ class SavedPlan:
         if type(data) is not dict:
             raise PlanError(f"a plan must be a table, got {data!r}")
         found = data.get("found", {})
-        check_table(found, "found", {*RESULT_FIELDS})
+        check_table(found, "found", set(RESULT_FIELDS))
         if not all(type(value) is str for value in found.values()):
             raise PlanError(f"found must contain only strings, got {found!r}")
         plan = Plan.from_data({key: value for key, value in data.items() if key != "found"})

@@ -226,7 +226,7 @@ class Workload:
     def _write(self, sim: Simulation) -> None:
         # Generate the write even if its node is down, so that a crash does not shift later draws.
         random = Random(self._random.getrandbits(64))
-        kind = random.choice([*TYPE_WORKLOADS])
+        kind = random.choice(list(TYPE_WORKLOADS))
         is_addition = random.random() < 0.65
         key = random.randrange(WORKLOAD_KEY_COUNT)
         action_name, arguments = draw_write(random, kind, key, self._names, is_addition=is_addition)

@@ -167,7 +167,7 @@ def sleep(context: FaultContext) -> Episode:
 def liar(context: FaultContext) -> Episode:
     """Make a member lie about another, in its own name or in a third member's name."""
     node, about, third = context.random.sample(context.names, 3)
-    lie = context.random.choice([*LIES])
+    lie = context.random.choice(list(LIES))
     accuser = context.random.choice([node, third])
     return [("lie", {"node": node, "what": lie, "about": about, "accuser": accuser})], []
 

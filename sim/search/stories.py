@@ -34,7 +34,7 @@ class Story:
 
     def __init__(self, random: Random, names: Sequence[str], subjects: Sequence[str]) -> None:
         self.random = random
-        self.names = [*names]
+        self.names = list(names)
         self.subject = random.choice(subjects)
         """The key of `OPERATIONS` for the operations in this story."""
         self.at = round(random.uniform(1.0, 5.0), 3)

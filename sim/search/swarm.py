@@ -136,7 +136,7 @@ def generate_plan(seed: int) -> Plan:
         seconds = round(max(step.at for step in story) + 2.0, 1)
         # Many other faults would disturb the story, and some need three nodes.
         kept = 0 if nodes < 3 else story_random.choice([0, 0, 1, 2, 4])
-        enabled = {*story_random.sample(sorted(enabled), min(kept, len(enabled)))} - {"expulsion"}
+        enabled = set(story_random.sample(sorted(enabled), min(kept, len(enabled)))) - {"expulsion"}
     names = [f"n{index}" for index in range(nodes)]
 
     # The faults and the workload.
@@ -332,7 +332,7 @@ def application_steps(seed: int, names: list[str], seconds: float) -> list[Step]
 
 def write_steps(random: Random, names: list[str], seconds: float) -> list[Step]:
     """Generate the writes. In half of the plans, most writes go to a single data type."""
-    kinds = [*TYPE_WORKLOADS]
+    kinds = list(TYPE_WORKLOADS)
     weights = [1.0] * len(kinds)
     if random.random() < 0.5:
         weights[random.randrange(len(kinds))] = 2.0 * len(kinds)

@@ -81,6 +81,6 @@ def instance_object(instance: Instance) -> dict[str, Any]:
     return pick_fields(instance, INSTANCE) | {
         "member": instance.member.name,
         "meta": dict(instance.meta),
-        "checks": [*map(check_object, instance.checks)],
+        "checks": list(map(check_object, instance.checks)),
         "machine_checks": machine_check_objects(instance.member, instance.machine_checks),
     }

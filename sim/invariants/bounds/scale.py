@@ -25,7 +25,7 @@ class Scale(NamedTuple):
 
 def scale_of(peer: Peer, members: int) -> Scale:
     """Measure the store of `peer`, in a cluster that has used `members` member names."""
-    keys = len(peer.store.entries) + len([*peer.store.hidden.all_keys()])
+    keys = len(peer.store.entries) + len(list(peer.store.hidden.all_keys()))
     updates = sum(map(len, peer.store.log.values()))
     range_sync = peer.store.range_merger.progress
     if range_sync is not None and range_sync.known is not None:

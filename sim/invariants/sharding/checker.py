@@ -293,7 +293,7 @@ class ConvergenceChecker:
         tables = [peer.rebalancer.replicas.by_shard for peer in peers]
         for number in bit_positions(checked):
             summaries = [table[number].shard.summary() for table in tables if number in table]
-            if len(summaries) != required or len({*summaries}) != 1:
+            if len(summaries) != required or len(set(summaries)) != 1:
                 yield (
                     f"{peers[0].name} and its peers have not converged on shard {number} "
                     f"({len(summaries)} of {required} replicas)"
