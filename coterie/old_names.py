@@ -356,11 +356,12 @@ def _accept_old_keywords(
 
     @wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        for old_name in renamed if kwargs else ():
-            if old_name in kwargs:
-                value = kwargs.pop(old_name)
-                if (new_name := renamed[old_name]) is not None:
-                    kwargs[new_name] = value
+        if kwargs:
+            for old_name in renamed:
+                if old_name in kwargs:
+                    value = kwargs.pop(old_name)
+                    if (new_name := renamed[old_name]) is not None:
+                        kwargs[new_name] = value
         return function(*args, **kwargs)
 
     # In the signature, a released parameter keeps its place, and its new name is optional.

@@ -41,9 +41,10 @@ def origin_rejection(
         writes: The request changes state. A link on a foreign page may lead to the agent only if
             this is false.
     """
-    for name in () if allow_any_host else (authority, headers.get("host")):
-        if name and not _is_local_host(name):
-            return f"invalid host {name!r}: only requests to a loopback address are accepted"
+    if not allow_any_host:
+        for name in (authority, headers.get("host")):
+            if name and not _is_local_host(name):
+                return f"invalid host {name!r}: only requests to a loopback address are accepted"
     origin = headers.get("origin")
     fetch_site = headers.get("sec-fetch-site", "none")
     if origin is None and fetch_site == "none":

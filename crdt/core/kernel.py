@@ -247,8 +247,9 @@ class Kernel:
         written = change.leaves
         for counter, (key, payload, stamp) in enumerate(writes, change.first_counter):
             written[key] = ((stamp, replica, counter, payload),)
-        for key in written if concurrent else ():
-            written[key] = tuple(sorted(written[key] + self.entries.get(key, ()), reverse=True))
+        if concurrent:
+            for key in written:
+                written[key] = tuple(sorted(written[key] + self.entries.get(key, ()), reverse=True))
         if known.baseline is not NO_BASELINE:
             # The delta omits the baseline, so it must name the writes that it replaces.
             known = known.without_baseline()

@@ -123,9 +123,10 @@ class Backup:
         while chunk_keys := list(islice(keys, BACKUP_CHUNK_KEYS)):
             entries = {key: entry for key in chunk_keys if (entry := self._entries[key])}
             key_contexts: dict[bytes, KeyContext] = {}
-            for key in chunk_keys if self._extra else ():
-                if beyond := self._extra.get(key, EMPTY_CONTEXT).ahead_of(self._context):
-                    key_contexts[key] = KeyContext(beyond=beyond)
+            if self._extra:
+                for key in chunk_keys:
+                    if beyond := self._extra.get(key, EMPTY_CONTEXT).ahead_of(self._context):
+                        key_contexts[key] = KeyContext(beyond=beyond)
             # Include only the live dots. The first chunk has the full context, which may be large.
             live = sorted((name, n) for entry in entries.values() for _, name, n, _ in entry)
             seen = CausalContext((replica, counter, counter) for replica, counter in live)

@@ -120,10 +120,11 @@ class BackupJoin:
         if not self._is_selective:
             context.merge(self._known)
         # Each new alias gets all dots that the backup has of its writer.
-        for replica, low, high in self._known.spans() if self._new_aliases else ():
-            for alias in self._new_aliases.get(original_replica(replica), ()):
-                if replica in (alias, original_replica(alias)):
-                    context.add_span(alias, low, high)
+        if self._new_aliases:
+            for replica, low, high in self._known.spans():
+                for alias in self._new_aliases.get(original_replica(replica), ()):
+                    if replica in (alias, original_replica(alias)):
+                        context.add_span(alias, low, high)
         if self._has_changes and seen.covers(context):
             # Other replicas notice a removal only if the context grows.
             context.advance(own_replica + ALIAS_SEPARATOR)

@@ -156,18 +156,22 @@ def remove_invisible_leaves(store: Store, name: str, key: Any, *, prefix: bool) 
             return
         start += bytes([ORMap.KIND]) + encode_component(encode_key(key))
     store.remove([leaf for leaf in _expired_keys(store, start) if not store.is_visible(leaf)])
-    for tombstones in list(store.lanes.tombstones.values()) if store.lanes is not None else ():
-        # The tombstone of a later reset stays until it is stable: its owner may not have seen it.
-        erased = [
-            tombstone
-            for tombstone in tombstones
-            if tombstone.startswith(start)
-            and all(dot_of(write) in store.stable for write in store.entries.get(tombstone, ()))
-        ]
-        reset = [leaf for leaf in erased if leaf in store.entries and not store.is_visible(leaf)]
-        _replace_with_records(store, reset)
-        for tombstone in erased:
-            del tombstones[tombstone]
+    if store.lanes is not None:
+        for tombstones in list(store.lanes.tombstones.values()):
+            # The tombstone of a later reset stays until it is stable, because its owner may not
+            # have seen it.
+            erased = [
+                tombstone
+                for tombstone in tombstones
+                if tombstone.startswith(start)
+                and all(dot_of(write) in store.stable for write in store.entries.get(tombstone, ()))
+            ]
+            reset = [
+                leaf for leaf in erased if leaf in store.entries and not store.is_visible(leaf)
+            ]
+            _replace_with_records(store, reset)
+            for tombstone in erased:
+                del tombstones[tombstone]
 
 
 def _replace_with_records(store: Store, tombstones: list[bytes]) -> None:

@@ -118,9 +118,10 @@ class SavedState:
             raise CrdtError("malformed leaf record")
         self._add_writes(keys, decoded[1::2])
         # A leaf from an unfinished range sync shares the extra context of its range.
-        for key in keys if self._range_of else ():
-            if known := self._range_of.get(dot_of(self.entries[key][0])):
-                self.extra_contexts[key] = known
+        if self._range_of:
+            for key in keys:
+                if known := self._range_of.get(dot_of(self.entries[key][0])):
+                    self.extra_contexts[key] = known
 
     def _add_fragment_records(self, records: Mapping[bytes, bytes]) -> None:
         """Add the leaves whose records are whole fragments, as for concurrent writes."""

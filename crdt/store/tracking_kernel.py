@@ -261,9 +261,10 @@ class TrackingKernel(Kernel):
         self.version += 1
 
     def _report_tracked(self, keys: Iterable[bytes]) -> None:
-        for key in keys if self.tracked_prefixes else ():
-            if key.startswith(self.tracked_prefixes):
-                self._on_tracked_change(key)
+        if self.tracked_prefixes:
+            for key in keys:
+                if key.startswith(self.tracked_prefixes):
+                    self._on_tracked_change(key)
 
     def _notify(self, change: Change) -> None:
         if change.is_local and change.new_dots:

@@ -85,8 +85,9 @@ class Sums:
         else:
             after = ()
         for sign, entry in ((-1, before), (1, after)):
-            for sum_name, amount in kind._terms(name, entry) if entry else ():
-                totals[sum_name] = totals.get(sum_name, 0) + sign * amount
+            if entry:
+                for sum_name, amount in kind._terms(name, entry):
+                    totals[sum_name] = totals.get(sum_name, 0) + sign * amount
         # Takeover marks refer only to parts named after a replica, never to parts in a lane.
         if key in self.marked or (self.marked and SEPARATOR not in name):
             self.marked.pop(key, None)

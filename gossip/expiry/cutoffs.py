@@ -108,17 +108,20 @@ def decode_cutoffs(entry: Entry) -> Cutoffs:
 
 
 def _parse(value: Any) -> Iterator[Cutoff]:
-    for item in value if type(value) is list else ():
-        match item:
-            case [
-                [int(stamp), str(replica), int(counter), int(time)],
-                dict(held),
-                dict(resumed),
-                bool(is_confirmed),
-                bool(is_final),
-                *_,
-            ] if 0 < stamp <= MAX_TIMESTAMP and time >= 0 and _are_bounds(held, resumed):
-                yield Cutoff((stamp, replica, counter, time), held, resumed, is_confirmed, is_final)
+    if type(value) is list:
+        for item in value:
+            match item:
+                case [
+                    [int(stamp), str(replica), int(counter), int(time)],
+                    dict(held),
+                    dict(resumed),
+                    bool(is_confirmed),
+                    bool(is_final),
+                    *_,
+                ] if 0 < stamp <= MAX_TIMESTAMP and time >= 0 and _are_bounds(held, resumed):
+                    yield Cutoff(
+                        (stamp, replica, counter, time), held, resumed, is_confirmed, is_final
+                    )
 
 
 def _are_bounds(*values: dict[Any, Any]) -> bool:

@@ -61,10 +61,11 @@ class SavedDeadlines:
         live = Deadlines(self._target)
         now = self._target.clock.current_time()
         overdue: defaultdict[bytes, list[Write]] = defaultdict(list)
-        for key, entry in fragment.entries.items() if self._deadlines else ():
-            saved = self._deadlines.get(prefix := first_component(key))
-            if saved and due_at(saved[0]) <= now:
-                overdue[prefix] += entry
+        if self._deadlines:
+            for key, entry in fragment.entries.items():
+                saved = self._deadlines.get(prefix := first_component(key))
+                if saved and due_at(saved[0]) <= now:
+                    overdue[prefix] += entry
         for prefix, writes in overdue.items():
             name = str(decode_key(split(prefix)[0]))
             saved = self._deadlines[prefix]

@@ -104,9 +104,10 @@ class SnapshotReader:
         summaries: dict[str, dict[int, bytes]] = {peer.name: {}}
         if self._is_partial:
             summaries[peer.name] = dict.fromkeys(peer.rebalancer.replicas.by_shard, UNSEEN_SUMMARY)
-        for shard_id in shard_ids if peer.has_caught_up else ():
-            for name in placement.complete_replica_members(shard_id):
-                summaries.setdefault(name, {})[shard_id] = UNSEEN_SUMMARY
+        if peer.has_caught_up:
+            for shard_id in shard_ids:
+                for name in placement.complete_replica_members(shard_id):
+                    summaries.setdefault(name, {})[shard_id] = UNSEEN_SUMMARY
         compare = peer.shard_snapshots.compare
         responses = await self._calls.gather(
             [partial(compare, *request) for request in summaries.items()]

@@ -356,10 +356,11 @@ class ShardRestore:
         saved = await self._calls.gather([partial(flush, name, stored[name][0]) for name in stored])
         has_changed = False
         for name, is_saved in zip(stored, saved, strict=True):
-            for shard_id in stored[name] if is_saved else ():
-                is_complete = replicas[name][shard_id].is_complete
-                has_changed |= confirmed[shard_id].get(name) != is_complete
-                confirmed[shard_id][name] = is_complete
+            if is_saved:
+                for shard_id in stored[name]:
+                    is_complete = replicas[name][shard_id].is_complete
+                    has_changed |= confirmed[shard_id].get(name) != is_complete
+                    confirmed[shard_id][name] = is_complete
         return has_changed
 
     def _register_names(self, snapshot: Shard, seen: CausalContext) -> None:

@@ -408,6 +408,7 @@ class ReadReports:
             await trio.sleep(len(names) * max(size, MIN_REPORT_BYTES) / MAX_BYTES_PER_SECOND)
 
     def _on_report(self, query: Question) -> None:
-        for key in query.payload if type(query.payload) is list else ():
-            if type(key) is bytes:
-                self._on_read(key)
+        if type(query.payload) is list:
+            for key in query.payload:
+                if type(key) is bytes:
+                    self._on_read(key)

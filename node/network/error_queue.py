@@ -69,18 +69,19 @@ def enable(sock: socket.socket) -> None:
 def read(*socks: socket.socket) -> IcmpErrors:
     """Drain the error queues of `socks` without blocking."""
     errors = IcmpErrors([], Counter())
-    for sock in socks if AVAILABLE else ():
-        for _ in range(MAX_ERRORS_PER_READ):
-            try:
-                quoted, ancillary, _, _ = sock.recvmsg(
-                    QUOTED_BYTES, ANCILLARY_BYTES, socket.MSG_ERRQUEUE | socket.MSG_DONTWAIT
-                )
-            except OSError:
-                # The queue is empty, or the socket is closed.
-                break
-            for _, kind, data in ancillary:
-                if kind in (IP_RECVERR, IPV6_RECVERR) and len(data) >= EXTENDED_ERROR.size:
-                    _classify(quoted, data, errors)
+    if AVAILABLE:
+        for sock in socks:
+            for _ in range(MAX_ERRORS_PER_READ):
+                try:
+                    quoted, ancillary, _, _ = sock.recvmsg(
+                        QUOTED_BYTES, ANCILLARY_BYTES, socket.MSG_ERRQUEUE | socket.MSG_DONTWAIT
+                    )
+                except OSError:
+                    # The queue is empty, or the socket is closed.
+                    break
+                for _, kind, data in ancillary:
+                    if kind in (IP_RECVERR, IPV6_RECVERR) and len(data) >= EXTENDED_ERROR.size:
+                        _classify(quoted, data, errors)
     return errors
 
 

@@ -217,14 +217,17 @@ class History(Trace):
         # One operation can change many keys, such as all parts of a counter.
         operations: dict[tuple[Place, bool], dict[bytes, Dot]] = {}
         removals = {place.names: place for place in process.removals}
-        for counter in range(first, process.recorded + 1) if self.process_of(store) else ():
-            key = log.get(counter)
-            if key is not None and not key.startswith(INTERNAL_KEY_PREFIX):
-                place = _place_of(key)
-                enclosing = [removals[path] for path in prefixes(place.names) if path in removals]
-                is_whole = bool(enclosing) and not store.is_visible(key)
-                operation = enclosing[0] if is_whole else place, is_whole
-                operations.setdefault(operation, {})[key] = store.replica, counter
+        if self.process_of(store):
+            for counter in range(first, process.recorded + 1):
+                key = log.get(counter)
+                if key is not None and not key.startswith(INTERNAL_KEY_PREFIX):
+                    place = _place_of(key)
+                    enclosing = [
+                        removals[path] for path in prefixes(place.names) if path in removals
+                    ]
+                    is_whole = bool(enclosing) and not store.is_visible(key)
+                    operation = enclosing[0] if is_whole else place, is_whole
+                    operations.setdefault(operation, {})[key] = store.replica, counter
         # In a batch, a write to a place that is also removed must have followed the removal.
         for place, is_whole in sorted(operations, key=itemgetter(1), reverse=True):
             dots = operations[place, is_whole]
@@ -445,8 +448,9 @@ class History(Trace):
     def _read_presence(self, running: dict[str, Peer]) -> None:
         presences = {name: peer.components.presences for name, peer in running.items()}
         for topic in sorted({topic for each in presences.values() for topic in each.topics()}):
-            for name, each in presences.items() if not topic.startswith("\0") else ():
-                self.values[name][Place("presence", (topic,))] = each.entries(topic)
+            if not topic.startswith("\0"):
+                for name, each in presences.items():
+                    self.values[name][Place("presence", (topic,))] = each.entries(topic)
 
     def _read_shards(self, running: dict[str, Peer], *, are_all_running: bool) -> None:
         """Give each node its own or else the latest entry, and mark the writes that none has."""

@@ -126,13 +126,14 @@ def _count(faults: Sequence[Fault]) -> str:
 def _places(error: BaseException | None) -> set[object]:
     """Return the type and the application's call stack of each exception in `error`."""
     places: set[object] = set()
-    for leaf in () if error is None else leaf_exceptions(error):
-        stack = [
-            (frame.f_code.co_filename, line)
-            for frame, line in walk_tb(leaf.__traceback__)
-            if frame.f_globals.get("__name__", "").partition(".")[0] not in LIBRARIES
-        ]
-        places.add((type(leaf).__qualname__, *stack))
+    if error is not None:
+        for leaf in leaf_exceptions(error):
+            stack = [
+                (frame.f_code.co_filename, line)
+                for frame, line in walk_tb(leaf.__traceback__)
+                if frame.f_globals.get("__name__", "").partition(".")[0] not in LIBRARIES
+            ]
+            places.add((type(leaf).__qualname__, *stack))
     return places
 
 

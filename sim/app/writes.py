@@ -145,8 +145,9 @@ def mark_lost_writes(all_writes: list[AppWrite], survivors: set[Dot]) -> None:
     by_place = group_by(kept, attrgetter("place"))
     below: dict[Path, list[AppWrite]] = {}
     for write in kept:
-        for path in prefixes(write.place.names) if write.place.kind != "sharded map" else ():
-            below.setdefault(path, []).append(write)
+        if write.place.kind != "sharded map":
+            for path in prefixes(write.place.names):
+                below.setdefault(path, []).append(write)
     for place, writes in by_place.items():
         deletes = [by_place.get(Place("ormap", path), []) for path in prefixes(place.names)]
         removals = [write for write in writes if write.is_removal]

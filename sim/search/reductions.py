@@ -70,8 +70,9 @@ def without_classes(plan: Plan) -> Iterator[Plan]:
 def _without_keys(plan: Plan, name: str) -> Iterator[Plan]:
     """Yield plans with one entry removed from the mapping field `name`."""
     table = getattr(plan, name)
-    for removed in table if isinstance(table, Mapping) else ():
-        yield from _variant(plan, **{name: {k: v for k, v in table.items() if k != removed}})
+    if isinstance(table, Mapping):
+        for removed in table:
+            yield from _variant(plan, **{name: {k: v for k, v in table.items() if k != removed}})
 
 
 def fewer_nodes(plan: Plan) -> Iterator[Plan]:
@@ -116,12 +117,13 @@ def simpler_values(plan: Plan) -> Iterator[Plan]:
                 yield from _with_step(plan, position, replace(step, arguments=arguments))
     for field in fields(Faults):
         current = getattr(plan.faults, field.name)
-        for value in _smaller(current) if current != getattr(Faults(), field.name) else ():
-            try:
-                faults = replace(plan.faults, **{field.name: value})
-            except SimError:
-                continue
-            yield from _variant(plan, faults=faults)
+        if current != getattr(Faults(), field.name):
+            for value in _smaller(current):
+                try:
+                    faults = replace(plan.faults, **{field.name: value})
+                except SimError:
+                    continue
+                yield from _variant(plan, faults=faults)
     yield from _lower_numbers(plan)
 
 
@@ -160,8 +162,9 @@ def _smaller(value: Any) -> Iterator[Any]:
     if isinstance(value, list):
         for position, entry in enumerate(value):
             yield [*value[:position], *value[position + 1 :]]
-            for other in _smaller(entry) if isinstance(entry, list) else ():
-                yield [*value[:position], other, *value[position + 1 :]]
+            if isinstance(entry, list):
+                for other in _smaller(entry):
+                    yield [*value[:position], other, *value[position + 1 :]]
         return
     if isinstance(value, bool) or not isinstance(value, int | float) or not value:
         return

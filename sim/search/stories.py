@@ -156,8 +156,9 @@ def absence(random: Random, names: Sequence[str]) -> list[Step]:
     is_narrow = not is_cut_off and story.maybe(0.7)
     if is_cut_off:
         story.isolate(absent)
-    for other in others if is_narrow else ():
-        story.add("link", a=absent, b=other, mtu=NARROW_MTU)
+    if is_narrow:
+        for other in others:
+            story.add("link", a=absent, b=other, mtu=NARROW_MTU)
     story.burst([absent], 2)
     story.seed_data(absent, padding=NARROW_MTU if is_narrow else 0)
     if not is_cut_off or story.maybe(0.75):
@@ -183,8 +184,9 @@ def absence(random: Random, names: Sequence[str]) -> list[Step]:
         elif story.maybe(0.3):
             _restart(story, random.choice(others), lose_disk=story.maybe(0.4))
     # The member returns.
-    for other in others if is_narrow else ():
-        story.add("link", a=absent, b=other)
+    if is_narrow:
+        for other in others:
+            story.add("link", a=absent, b=other)
     for node in story.shuffled():
         story.add("restart", node=node)
         story.burst([node], 1)
