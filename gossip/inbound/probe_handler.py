@@ -12,7 +12,7 @@ from coterie.gossip.clock.cluster_clock import ClusterClock, Reading
 from coterie.gossip.lifecycle.joins import JoinHandler
 from coterie.gossip.lifecycle.leave import Leave
 from coterie.gossip.member import LEFT, Origin
-from coterie.gossip.members.anti_entropy import AntiEntropy
+from coterie.gossip.members.table_sync import TableSync
 from coterie.gossip.messaging.broadcasts import Broadcasts
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.probing.coordinate_client import CoordinateClient
@@ -40,7 +40,7 @@ class ProbeHandler:
         coordinates: CoordinateClient,
         clock: ClusterClock,
         replication: Replication,
-        anti_entropy: AntiEntropy,
+        table_sync: TableSync,
         broadcasts: Broadcasts,
         joins: JoinHandler,
         leave: Leave,
@@ -52,7 +52,7 @@ class ProbeHandler:
         self._coordinates = coordinates
         self._clock = clock
         self._replication = replication
-        self._anti_entropy = anti_entropy
+        self._table_sync = table_sync
         self._broadcasts = broadcasts
         self._joins = joins
         self._leave = leave
@@ -124,4 +124,4 @@ class ProbeHandler:
         # Track only listed members, so that the member table bounds the memory used.
         if (member := self._membership.get(origin.name)) is not None:
             self._replication.contexts.on_hash(member, origin.epoch, data_hash, own_hash, now)
-            self._anti_entropy.on_digest(origin.reply_to, data_hash, table_hash, now)
+            self._table_sync.on_digest(origin.reply_to, data_hash, table_hash, now)

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from coterie.gossip.member import LEFT, MAX_MEMBERS, Address, Claim, Origin, Recipient, is_clone
 from coterie.gossip.members.address_discovery import AddressDiscovery
-from coterie.gossip.members.anti_entropy import AntiEntropy
 from coterie.gossip.members.reconnect import Reconnect
+from coterie.gossip.members.table_sync import TableSync
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.probing.prober import Prober
 from coterie.gossip.wire.messages import (
@@ -44,7 +44,7 @@ class JoinHandler:
         shared: PeerContext,
         *,
         reconnect: Reconnect,
-        anti_entropy: AntiEntropy,
+        table_sync: TableSync,
         address_discovery: AddressDiscovery,
         prober: Prober,
         readiness_check: ReadinessCheck,
@@ -57,7 +57,7 @@ class JoinHandler:
         self._outbox = shared.outbox
         self._drops = shared.drops
         self._reconnect = reconnect
-        self._anti_entropy = anti_entropy
+        self._table_sync = table_sync
         self._address_discovery = address_discovery
         self._prober = prober
         self._readiness_check = readiness_check
@@ -78,7 +78,7 @@ class JoinHandler:
         # Send only one datagram to an address that is not in the claim, so that a `Join` cannot
         # direct a large response at a third party.
         is_advertised = join.claim.is_at(origin.reply_to.address)
-        self._anti_entropy.send_table(origin.reply_to, join.request_id, is_advertised=is_advertised)
+        self._table_sync.send_table(origin.reply_to, join.request_id, is_advertised=is_advertised)
 
     def on_table(self, table: Table, origin: Origin, now: int) -> None:
         """Apply the claims in `table`. If it responds to a join request, continue the join."""
@@ -103,7 +103,7 @@ class JoinHandler:
         """Respond to a table sync with the claims in the buckets that differ."""
         claim = self._membership.get(origin.name)
         is_advertised = claim is not None and claim.is_at(origin.reply_to.address)
-        self._anti_entropy.send_difference(buckets, origin.reply_to, is_advertised=is_advertised)
+        self._table_sync.send_difference(buckets, origin.reply_to, is_advertised=is_advertised)
 
     def on_observed_address(self, message: ObservedAddress, origin: Origin, now: int) -> None:
         """Record the address from which the sender has received this member's datagrams."""

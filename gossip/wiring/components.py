@@ -63,13 +63,13 @@ from coterie.gossip.member import (
     replica_name,
 )
 from coterie.gossip.members.address_discovery import AddressDiscovery, AddressFrom
-from coterie.gossip.members.anti_entropy import AntiEntropy
 from coterie.gossip.members.closed_ports import ClosedPorts
 from coterie.gossip.members.dissemination import Dissemination
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.members.quorum import ExpectedMembers, Quorum
 from coterie.gossip.members.reconnect import Reconnect, WellKnownPorts
 from coterie.gossip.members.seed_watch import SeedWatch
+from coterie.gossip.members.table_sync import TableSync
 from coterie.gossip.members.tag_sync import TagSync, encode_tags
 from coterie.gossip.messaging.api import Messaging
 from coterie.gossip.outbox import Outbox
@@ -282,7 +282,7 @@ class Components:
         self.closed_ports = ClosedPorts(shared, self.rpc)
         self.reconnect = Reconnect(shared, self.closed_ports, options.well_known_ports)
         self.seed_watch = SeedWatch(shared, self.reconnect, self.store)
-        self.anti_entropy = AntiEntropy(shared)
+        self.table_sync = TableSync(shared)
         self.dissemination = Dissemination(shared)
         self.address_discovery = AddressDiscovery(
             shared, self.reconnect, options.address_from, single_family=options.single_family
@@ -524,7 +524,7 @@ class Components:
         self.joins = JoinHandler(
             shared,
             reconnect=self.reconnect,
-            anti_entropy=self.anti_entropy,
+            table_sync=self.table_sync,
             address_discovery=self.address_discovery,
             prober=self.prober,
             readiness_check=self.readiness_check,
@@ -537,7 +537,7 @@ class Components:
             coordinates=self.coordinates,
             clock=self.clock,
             replication=self.replication,
-            anti_entropy=self.anti_entropy,
+            table_sync=self.table_sync,
             broadcasts=self.broadcasts,
             joins=self.joins,
             leave=self.leave,

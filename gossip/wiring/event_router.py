@@ -171,7 +171,7 @@ class EventRouter(PeerHooks):
         # Then let each component discard its own state.
         components.replication.forget(name)
         components.transport.forget(name)
-        components.anti_entropy.forget(name)
+        components.table_sync.forget(name)
         components.coordinates.forget(name)
         components.clock.forget(name, is_expected=components.quorum.expects(name))
         components.prober.forget(name)

@@ -14,8 +14,8 @@ from coterie.crdt.core.kernel import Kernel
 from coterie.gossip.encryption import sessions
 from coterie.gossip.encryption.sessions import NONCE_SUFFIX_BYTES, Session, SessionTable
 from coterie.gossip.member import Claim, Recipient, State
-from coterie.gossip.members.anti_entropy import AntiEntropy
 from coterie.gossip.members.membership import Membership
+from coterie.gossip.members.table_sync import TableSync
 from coterie.gossip.outbox import Outbox
 from coterie.gossip.probing.prober import Prober
 from coterie.gossip.replication.context_exchange import ContextExchange
@@ -86,13 +86,13 @@ def chatter(patch: Any) -> None:
 
 def hoarder(patch: Any) -> None:
     """Keep every received state hash forever, instead of only the latest per sender."""
-    original = AntiEntropy.on_digest
+    original = TableSync.on_digest
 
-    def on_digest(self: AntiEntropy, reply_to: Recipient, *rest: Any) -> None:
+    def on_digest(self: TableSync, reply_to: Recipient, *rest: Any) -> None:
         self._remote_hashes[f"{reply_to.name} {len(self._remote_hashes)}"] = (b"", b"")
         original(self, reply_to, *rest)
 
-    patch.setattr(AntiEntropy, "on_digest", on_digest)
+    patch.setattr(TableSync, "on_digest", on_digest)
 
 
 def lost_write(patch: Any) -> None:

@@ -146,7 +146,7 @@ def _repair(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "members with different data", len(replication.divergence.differs_since), scale.members
     yield "members to pull from", len(replication._pull_client._candidates), scale.members
     yield "queued range sync requests", len(replication.range_sync_server._waiting), scale.members
-    yield "remote state hashes", len(peer.components.anti_entropy._remote_hashes), scale.members
+    yield "remote state hashes", len(peer.components.table_sync._remote_hashes), scale.members
     yield "open pulls", len(replication._pull_client._pulls), scale.members
     yield "pull streams", len(replication._pull_server._streams), scale.members
     yield "range sync streams", len(replication.range_sync_server._slices), scale.members

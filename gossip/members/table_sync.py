@@ -5,6 +5,8 @@ further. If the hashes differ and gossip in flight does not explain the differen
 its per-bucket hashes (`Buckets`). The peer responds with the claims in the buckets that differ. The
 cost of a repair is thus proportional to the difference: a missed rumor is cheap, while the two
 sides of a healed partition exchange their full tables.
+
+The anti-entropy of the replicated data is in `gossip/replication`.
 """
 
 from __future__ import annotations
@@ -17,13 +19,14 @@ MAX_TABLE_DATAGRAMS = 32
 """Maximum number of datagrams in a response. Other claims arrive by gossip or in a later sync."""
 
 
-class AntiEntropy:
+class TableSync:
     """Compares table hashes with peers and exchanges the claims that differ."""
 
     def __init__(self, shared: PeerContext) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers.scope(AntiEntropy)
+        self._timers = shared.timers.scope(TableSync)
+        # The name of a random stream decides what a seed of the simulator means.
         self._random = shared.random.stream("anti entropy")
         self._outbox = shared.outbox
         self._remote_hashes: dict[str, tuple[bytes, bytes]] = {}

@@ -8,7 +8,7 @@ import pytest
 
 from coterie.gossip import Timing
 from coterie.gossip.member import Claim, Recipient, State
-from coterie.gossip.members.anti_entropy import AntiEntropy
+from coterie.gossip.members.table_sync import TableSync
 from coterie.gossip.wire.messages import (
     MAX_CLAIMS_PER_FRAME,
     Ack,
@@ -78,10 +78,10 @@ class RecordingOutbox(SimpleNamespace):
 def test_join_response_samples_only_as_many_claims_as_fit() -> None:
     outbox = RecordingOutbox()
     table = Table(known=tuple(f"m{i}" for i in range(300)))
-    anti_entropy = AntiEntropy(peer_context(table, LAN, table.timers, outbox))
+    table_sync = TableSync(peer_context(table, LAN, table.timers, outbox))
     sent_claims = []
     for _ in range(40):
-        anti_entropy.send_table(Recipient(ME.address), 7, is_advertised=False)
+        table_sync.send_table(Recipient(ME.address), 7, is_advertised=False)
         assert outbox.arguments == (1, 7)
         assert outbox.claims[0] == table.me
         assert len(outbox.claims) in (MAX_CLAIMS_PER_FRAME, MAX_CLAIMS_PER_FRAME + 1)
