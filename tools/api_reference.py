@@ -7,7 +7,7 @@ from typing import Any
 
 import griffe
 
-from deploy.supported_api import TOPICS, page_of, supported_names
+from tools.supported_api import TOPICS, page_of, supported_names
 
 TYPED_VIEWS = {"node.TypedMap": "crdt.LWWMap", "node.TypedRegister": "crdt.LWWRegister"}
 """The classes that gain methods of another class through `forward_methods`."""

@@ -9,11 +9,11 @@ import pytest
 from mkdocs.commands.build import build
 from mkdocs.config import load_config
 
-from deploy import cli_reference
-from deploy.redirects import REDIRECTS
-from deploy.supported_api import TOPICS, supported_names
 from tests.deploy.container import ROOT
 from tests.public_api import public_values
+from tools import cli_reference
+from tools.redirects import REDIRECTS
+from tools.supported_api import TOPICS, supported_names
 
 
 def check_api_reference(site):
@@ -57,7 +57,7 @@ def test_site_shows_every_supported_member_and_redirects_former_pages(tmp_path):
     config = load_config(str(ROOT / "mkdocs.yml"), site_dir=str(tmp_path), strict=False)
     # To save time, omit most of the manual, and start no formatter to wrap long signatures.
     pages = {place.partition("#")[0] for place in REDIRECTS.values()}
-    config.hooks["deploy/pages.py"].FILES = {f"docs/{page}.md" for page in pages}
+    config.hooks["tools/pages.py"].FILES = {f"docs/{page}.md" for page in pages}
     config.plugins["mkdocstrings"].config.handlers["python"]["options"]["line_length"] = 10_000
     build(config)
     check_api_reference(tmp_path)
@@ -66,7 +66,7 @@ def test_site_shows_every_supported_member_and_redirects_former_pages(tmp_path):
 
 def test_cli_reference_is_up_to_date():
     current = cli_reference.PAGE.read_text("utf-8")
-    assert current == cli_reference.updated_page(), "try: run `python deploy/cli_reference.py`"
+    assert current == cli_reference.updated_page(), "try: run `python tools/cli_reference.py`"
 
 
 def test_every_public_exception_has_a_remedy():

@@ -19,7 +19,7 @@ from coterie.cli.subcommands.registry import GROUPS
 
 PAGE = Path(__file__).parent.parent / "docs" / "reference" / "cli.md"
 
-MARKER = "<!-- `python deploy/cli_reference.py` generates the rest of this page. -->\n"
+MARKER = "<!-- `python tools/cli_reference.py` generates the rest of this page. -->\n"
 
 SAME_OPTIONS = {"coterie config show": "agent", "coterie config check": "agent"}
 """Actions whose description refers to the options of another subcommand."""

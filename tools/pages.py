@@ -17,8 +17,8 @@ from mkdocs.structure.pages import Page
 # MkDocs loads this file by its path, so Python would not find the `deploy` package.
 sys.path.append(str(Path(__file__).parent.parent))
 
-from deploy.api_reference import api_pages, link_names
-from deploy.redirects import write_redirects
+from tools.api_reference import api_pages, link_names
+from tools.redirects import write_redirects
 
 ROOT = Path(__file__).parent.parent
 FILES = ["*.md", "docs/**/*", "examples/**/*", "deploy/**/*", "Dockerfile"]
