@@ -4,6 +4,6 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     # This is the same file, but type checkers trust only the path inside the typed package.
-    from coterie.last_on_path.coterie_pytest import *  # noqa: F403
+    from coterie.sim.pytest_plugin.coterie_pytest import *  # noqa: F403
 else:
     from coterie_pytest import *  # noqa: F403

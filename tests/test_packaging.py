@@ -74,8 +74,8 @@ def test_wheel_installs_one_top_level_name(site):
     names = {path.name for path in site.iterdir() if path.suffix != ".dist-info"}
     assert names == {"coterie", "coterie.pth"}
     folders = {path.name for path in (site / "coterie").iterdir() if path.is_dir()}
-    assert folders == {"adapters", "agent", "cli", "crdt", "gossip", "last_on_path", "node", "sim"}
-    assert not (site / "coterie" / "last_on_path" / "coterie.py").exists()
+    assert folders == {"_compat", "adapters", "agent", "cli", "crdt", "gossip", "node", "sim"}
+    assert not (site / "coterie/_compat/last_on_path/coterie.py").exists()
 
 
 def test_first_readme_program_prints_the_output_shown(site, tmp_path):
@@ -215,7 +215,7 @@ def test_a_checkout_without_symbolic_links_installs_and_runs(tmp_path):
             link.write_text(text)
     site = installed(tmp_path / "installed", source)
     assert (site / "coterie" / "gossip" / "peer.py").exists()
-    program = f"sys.path.insert(0, {str(source / 'coterie' / 'last_on_path')!r})\n"
+    program = f"sys.path.insert(0, {str(source / 'coterie/_compat/last_on_path')!r})\n"
     program += "import coterie; print(coterie.Node.__name__, coterie.node.__file__)"
     done = subprocess.run(
         [sys.executable, "-I", "-S", "-c", f"import sys; sys.path += {sys.path!r}\n{program}"],

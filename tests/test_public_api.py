@@ -4,10 +4,10 @@ import inspect
 
 import pytest
 
+from coterie._compat.old_names import RENAMED_MEMBERS, RENAMED_PARAMETERS
 from coterie.crdt import HybridClock, PNCounter, Store
 from coterie.gossip import Address, Peer, Persist
 from coterie.node.configuration.config import RelativePath
-from coterie.old_names import RENAMED_MEMBERS, RENAMED_PARAMETERS
 from tests import public_api
 from tests.gossip.virtual_network import SECRET, VirtualNetwork
 from tools.supported_api import TOPICS, supported_names

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 import coterie
+from coterie._compat.old_names import FORMER_MODULES, RENAMED_MEMBERS, TOP_LEVEL
 from coterie.crdt import CausalContext, HybridClock, PNCounter, Replicated
 from coterie.gossip import Timing
-from coterie.old_names import FORMER_MODULES, RENAMED_MEMBERS, TOP_LEVEL
 from tests.released_pickles import UPDATES, describe
 
 RELEASES = sorted(Path(__file__).with_name("vectors").glob("pickles/*.json"))
@@ -72,7 +72,7 @@ def test_value_of_the_first_release_keeps_replicating():
 def test_pickle_loads_before_coterie_is_imported(module, tmp_path):
     pickles = [data for release in RELEASES for data, _ in read_samples(release)]
     data = next(data for data in pickles if module.encode() in data)
-    stubs = str(Path(coterie.__file__).with_name("last_on_path"))
+    stubs = str(Path(coterie.__file__).parent / "_compat/last_on_path")
     program = f"import pickle, sys; sys.path.append({stubs!r}); pickle.load(sys.stdin.buffer)"
     subprocess.run([sys.executable, "-c", program], input=data, cwd=tmp_path, check=True)
 

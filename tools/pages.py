@@ -14,7 +14,7 @@ from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
-# MkDocs loads this file by its path, so Python would not find the `deploy` package.
+# MkDocs loads this file by its path, so Python would not find the `tools` package.
 sys.path.append(str(Path(__file__).parent.parent))
 
 from tools.api_reference import api_pages, link_names

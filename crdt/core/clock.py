@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from time import time_ns
 
-from coterie.old_names import with_old_names
+from coterie._compat.old_names import with_old_names
 
 from .errors import OutOfRange
 

@@ -22,7 +22,7 @@ from hashlib import blake2b
 from itertools import filterfalse
 from types import MappingProxyType
 
-from coterie.old_names import with_old_names
+from coterie._compat.old_names import with_old_names
 
 from .errors import OutOfRange
 

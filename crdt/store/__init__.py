@@ -11,8 +11,8 @@
 """
 
 # Earlier releases defined these classes in a module with the path of this package.
+from coterie._compat.old_names import add_old_globals
 from coterie.crdt.store.store import Store as Store
 from coterie.crdt.store.store import UnknownBaseline as UnknownBaseline
-from coterie.old_names import add_old_globals
 
 add_old_globals(__name__)

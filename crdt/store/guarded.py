@@ -21,11 +21,11 @@ from types import FunctionType
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
+from coterie._compat.old_names import with_old_names
 from coterie.crdt.core.errors import CrdtError
 from coterie.crdt.types import builtin_methods
 from coterie.crdt.types.ormap import ORMap
 from coterie.crdt.types.replicated import Replicated
-from coterie.old_names import with_old_names
 
 from .store import INTERNAL, Store
 

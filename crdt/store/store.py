@@ -36,6 +36,7 @@ from hashlib import blake2b
 from itertools import islice
 from typing import TypeVar
 
+from coterie._compat.old_names import with_old_names
 from coterie.crdt.core.clock import MAX_TIMESTAMP, HybridClock
 from coterie.crdt.core.codec import baseline_of, encode
 from coterie.crdt.core.context import NO_BASELINE, Baseline, CausalContext, Span
@@ -48,7 +49,6 @@ from coterie.crdt.core.mutation_lock import RUN_INLINE, mutator
 from coterie.crdt.core.paths import require_type, section, sections, walk
 from coterie.crdt.core.schema import TYPES
 from coterie.crdt.types.replicated import Replicated, stamps
-from coterie.old_names import with_old_names
 
 from .batch import MAX_BATCH_KEYS, Block, Missing, required_dots
 from .formats import INTERNAL, INTERNAL_KEY_PREFIX, STORE, Record, decode_message, parse_key

@@ -19,6 +19,7 @@ from copy import deepcopy
 from datetime import timedelta
 from typing import Any, Self, TypeGuard, cast
 
+from coterie._compat.old_names import with_old_names
 from coterie.crdt.core.clock import HybridClock
 from coterie.crdt.core.codec import decode, encode, encode_write
 from coterie.crdt.core.context import CausalContext
@@ -41,7 +42,6 @@ from coterie.crdt.core.mutation_lock import RUN_INLINE, MutationLock, mutator
 from coterie.crdt.core.paths import require_type
 from coterie.crdt.core.schema import TYPES, Schema
 from coterie.crdt.core.values import Expiring
-from coterie.old_names import with_old_names
 
 MAX_UNJOINED_FRAGMENTS = 64
 """A delta accumulates this many fragments before it joins them, or as many as its largest fragment

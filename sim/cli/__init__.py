@@ -1,1 +1,1 @@
-"""The subcommands of `coterie sim`. Each module provides `add` and `run`."""
+"""The `coterie sim` command (`command.py`), and a module with `add` and `run` per subcommand."""

@@ -6,8 +6,8 @@ from contextlib import contextmanager, suppress
 import trio
 
 from coterie import BlockingNode
+from coterie._compat.old_names import RENAMED_MEMBERS
 from coterie.node import internal_api
-from coterie.old_names import RENAMED_MEMBERS
 from tests.extreme_values import spoil, substitute
 from tests.node.every_call import HANDLES, INTERNAL, LIFECYCLE
 from tests.node.trio_nodes import config

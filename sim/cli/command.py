@@ -16,7 +16,7 @@ SUBCOMMANDS = (run, sweep, replay, shrink, diff, report)
 
 
 def add(subparsers: Any) -> None:
-    """Register the `sim` subcommand. Called through the `coterie.subcommands` entry-point group."""
+    """Register the `sim` subcommand. Called through the `coterie.verbs` entry-point group."""
     sim = subparsers.add_parser("sim", help="simulate a cluster deterministically from a seed")
     subcommands = sim.add_subparsers(metavar="VERB", required=True)
     for module in SUBCOMMANDS:

@@ -184,6 +184,9 @@ MOVED = {
     "coterie.node.grpc": "coterie.agent.grpc",
     "coterie.node.grpc.stubs": "coterie.agent.grpc.stubs",
     "coterie.node.grpc.values": "coterie.agent.grpc.values",
+    "coterie.old_names": "coterie._compat.old_names",
+    "coterie.old_pickles": "coterie._compat.old_pickles",
+    "coterie.sim.command": "coterie.sim.cli.command",
 }
 """The current path of each moved module. Importing this module installs the finder. A link remains
 at `node/grpc/coterie.proto`, because users generate clients from that file.
@@ -246,18 +249,18 @@ package that provides those classes today. All paths are relative to `coterie`.
 
 RENAMED_GLOBALS = {
     "crdt.fragment": {
-        "Base": "old_pickles.PickledInternals",
+        "Base": "_compat.old_pickles.PickledInternals",
         "Mark": "crdt.core.fragment.KeyContext",
     },
-    "crdt.kernel": {"Kernel": "old_pickles.PickledKernel"},
+    "crdt.kernel": {"Kernel": "_compat.old_pickles.PickledKernel"},
     "crdt.order": {
-        "KeyOrder": "old_pickles.PickledInternals",
-        "Name": "old_pickles.PickledInternals",
+        "KeyOrder": "_compat.old_pickles.PickledInternals",
+        "Name": "_compat.old_pickles.PickledInternals",
     },
     "crdt.store": {"LacksBaseline": "crdt.store.UnknownBaseline"},
     "node.config": {
         "Folder": "node.configuration.config.RelativePath",
-        "_with_settings": "old_pickles.config_from_settings",
+        "_with_settings": "_compat.old_pickles.config_from_settings",
     },
     "node.errors": {
         "NoSettingError": "node.errors.UnknownSettingError",
@@ -270,7 +273,7 @@ RENAMED_GLOBALS = {
 TOP_LEVEL = ("crdt", "gossip", "node", "sim")
 """Former top-level packages. The stubs in `last_on_path/` install their finder."""
 
-LAST_ON_PATH = ("coterie", "last_on_path")
+LAST_ON_PATH = ("_compat", "last_on_path")
 """The end of the entry in `sys.path` that contains those stubs."""
 
 
@@ -296,7 +299,7 @@ def with_old_names(cls: Class) -> Class:
 
 
 def _restore_state(instance: object, state: object) -> None:
-    from coterie.old_pickles import restore_state
+    from coterie._compat.old_pickles import restore_state
 
     restore_state(instance, state)
 

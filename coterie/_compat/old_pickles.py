@@ -10,10 +10,10 @@ from dataclasses import MISSING, fields, is_dataclass
 from functools import cached_property
 from typing import Any
 
+from coterie._compat.old_names import ADDED_FIELDS
 from coterie.crdt import CausalContext, Delta, HybridClock, Replicated
 from coterie.crdt.core.fragment import Entry, Fragment, KeyContext
 from coterie.crdt.core.values import DELETED
-from coterie.old_names import ADDED_FIELDS
 
 
 def restore_state(instance: Any, state: Any) -> None:

@@ -19,8 +19,8 @@ failing test reports its seed, and an explanation of its last run. If that run h
 `--sim-report DIRECTORY` also writes an HTML page for each failure.
 
 Every pytest run loads this module wherever coterie is installed. It therefore imports coterie only
-when a test uses the fixture, and supports pytest 7.2 and pluggy 1.0. It lives outside the `coterie`
-package, so a project with its own `coterie` or `sim` module can still run its tests.
+when a test uses the fixture, and supports pytest 7.2 and pluggy 1.0. `coterie.pth` makes it a
+top-level module, so a project with its own `coterie` or `sim` module can still run its tests.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ import sys
 # Unregister the stub before the slow import, because another thread may import this name.
 del sys.modules[__name__]
 
-from coterie.old_names import find_top_level  # noqa: E402
+from coterie._compat.old_names import find_top_level  # noqa: E402
 
 find_top_level()
 
