@@ -317,7 +317,8 @@ class AgentLog:
         elif event == "listening":
             self.listening_at = logged_at
         elif event == "ready" and (match := READY_PATTERN.match(text)):
-            self.gossip, self.http = Address.parse(match[1]), match[2]
+            self.gossip = Address.parse(match[1])
+            self.http = match[2]
 
     @property
     def alive_count(self) -> int:

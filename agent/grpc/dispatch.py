@@ -127,5 +127,6 @@ def _values(message: Any, field: str) -> Iterator[str]:
     """Yield the strings at the dotted path `field`, such as `changes.name`, expanding repeats."""
     name, _, rest = field.partition(".")
     value = getattr(message, name)
-    for item in [value] if isinstance(value, str) else value:
+    items = [value] if isinstance(value, str) else value
+    for item in items:
         yield from _values(item, rest) if rest else [item]

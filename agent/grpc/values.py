@@ -60,7 +60,8 @@ def fill(message: Any, value: Any, levels: int = MAX_NESTING_DEPTH) -> None:
                 fill(message.map_value.entries[to_json_key(key)], item, levels - 1)
         case _:
             message.list_value.SetInParent()
-            for item in sorted(value, key=element_to_key) if type(value) is frozenset else value:
+            items = sorted(value, key=element_to_key) if type(value) is frozenset else value
+            for item in items:
                 fill(message.list_value.values.add(), item, levels - 1)
 
 

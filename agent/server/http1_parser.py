@@ -88,7 +88,8 @@ class RequestParser:
                     self.error = error
                     return
                 self._requests.clear()
-                self._unknown_method, data = line[1], PLACEHOLDER_METHOD + data[line.end(1) :]
+                self._unknown_method = line[1]
+                data = PLACEHOLDER_METHOD + data[line.end(1) :]
                 self._parser = HttpRequestParser(self)
             except HttpParserError as error:
                 self.error = error
