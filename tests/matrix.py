@@ -73,7 +73,7 @@ def find_python(version):
 
 def requirements(extras, *, lowest):
     """Return the project's requirements with `extras`, optionally pinned to their lower bounds."""
-    found = [*PROJECT["dependencies"]]
+    found = list(PROJECT["dependencies"])
     for extra in extras:
         found += PROJECT["optional-dependencies"][extra]
     return [each.replace(">=", "==") if lowest else each for each in found]
@@ -81,7 +81,8 @@ def requirements(extras, *, lowest):
 
 def check(name, *, quick):
     """Create the environment `name`, and run its tests."""
-    lowest, directory = name == "lowest", ROOT / "build/matrix" / name
+    lowest = name == "lowest"
+    directory = ROOT / "build/matrix" / name
     run(find_python(VERSIONS[0] if lowest else name), "-m", "venv", "--clear", directory)
     python = directory / "bin/python"
     pins = re.findall(
@@ -93,7 +94,7 @@ def check(name, *, quick):
     pip = python, "-m", "pip", "--disable-pip-version-check", "install", "-qq", "--no-compile"
     run(*pip, "-c", constraints, *TOOLS, *requirements(extras, lowest=lowest))
     run(*pip, "--no-build-isolation", "--no-deps", "-e", ".")
-    pytest = python, "-m", "pytest", "-q", "-p", "no:cacheprovider"
+    pytest = python, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--require-packages"
     tests = *SMOKE_TESTS, *(DEPENDENCY_TESTS if lowest else INTERPRETER_TESTS)
     run(*pytest, "-m", "not long", *tests, "-k", QUICK_FILTER if quick else "")
     if not quick:
@@ -104,7 +105,8 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--quick", action="store_true", help="skip the fast tier and large extras")
     parser.add_argument("names", nargs="*", default=[*VERSIONS, "lowest"], metavar="RUN")
-    args, results = parser.parse_args(), {}
+    args = parser.parse_args()
+    results = {}
     for name in (VERSIONS[-1] if each == "newest" else each for each in args.names):
         print(f"== {name}", flush=True)
         start = time.monotonic()

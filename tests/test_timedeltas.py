@@ -131,11 +131,10 @@ def test_settings_convert_a_timedelta():
     assert Client("http://127.0.0.1:1", timeout=seconds(2)).timeout == 2
 
 
+@pytest.mark.needs_packages("cachelib", "channels", "django")
 def test_adapters_convert_a_timedelta():
-    django, channels, cachelib = (
-        pytest.importorskip(f"coterie.adapters.{name}")
-        for name in ("django", "channels", "cachelib")
-    )
+    from coterie.adapters import cachelib, channels, django
+
     cache = django.CoterieCache("", {"TIMEOUT": seconds(7)})
     assert (cache._ttl(django.DEFAULT_TIMEOUT), cache._ttl(seconds(2))) == (7, 2)
     cache = cachelib.CoterieCache(default_timeout=seconds(7))

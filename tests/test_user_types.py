@@ -69,6 +69,7 @@ def run_checker(project, *command):
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.needs_packages("mypy")
 def test_programs_pass_mypy(project):
     # Django, Celery and some other frameworks ship no types.
     options = ["--check-untyped-defs", "--disable-error-code=import-untyped"]
@@ -77,6 +78,7 @@ def test_programs_pass_mypy(project):
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
+@pytest.mark.needs_packages("pyright")
 def test_programs_pass_pyright(project):
     run_checker(project, "pyright", "--pythonpath", sys.executable)
 

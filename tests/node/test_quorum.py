@@ -8,9 +8,7 @@ from typing import Any
 
 import pytest
 import trio
-from starlette.requests import Request
 
-from coterie.agent.http.members import MemberRoutes
 from coterie.node import ConfigError, Node, QuorumView
 from coterie.node.configuration.config import Config
 from coterie.node.configuration.settings import parse_expected
@@ -58,10 +56,14 @@ async def test_single_node_is_a_majority_unless_more_members_are_expected() -> N
 
 
 @pytest.mark.slow
+@pytest.mark.needs_packages("starlette")
 async def test_force_leave_of_a_remembered_member_applies_to_all_members(
     tmp_path: Path,
 ) -> None:
     """After a restart of the whole cluster, every member remembers the member that is missing."""
+    from starlette.requests import Request
+
+    from coterie.agent.http.members import MemberRoutes
 
     def settings(name: str, **more: Any) -> Config:
         return config(name, data_dir=tmp_path / name, **more)

@@ -122,8 +122,8 @@ def test_path_through_list_matches_if_any_element_matches():
     assert not compile_filter("Checks.Status == critical", EXAMPLE)(row)
 
 
+@pytest.mark.needs_packages("google-re2")
 def test_regex_matching_avoids_catastrophic_backtracking():
-    pytest.importorskip("re2")
     row = {"Name": "a" * 4000 + "b"}
     assert not compile_filter('Name matches "^(a+)+$"', EXAMPLE)(row)
     assert compile_filter("Name not matches `^b` and Name matches `a{3}b$`", EXAMPLE)(row)

@@ -17,7 +17,6 @@ from coterie import AsyncioNode, BlockingNode, Node
 from coterie.crdt import CrdtError, Delta, LWWMap, ORSet
 from coterie.crdt.store.store import INTERNAL
 from coterie.gossip.coordination.ownership import _key_hash
-from tests.node.data.models import Flag
 from tests.node.trio_nodes import config
 
 
@@ -164,6 +163,7 @@ MACHINES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MACHINES)
+@pytest.mark.needs_packages("pydantic")
 def test_value_behaves_like_the_builtin_collection(node, name):
     node.map("a neighbor")["k"] = node.map("z neighbor")["k"] = 1
     assert isinstance(MACHINES[name](node).ours, MutableMapping if "map" in name else MutableSet)
@@ -217,6 +217,7 @@ def test_ormap_reads_like_a_dict(node):
     assert visits.get("d") is visits.get(1) is None
 
 
+@pytest.mark.needs_packages("pydantic")
 def test_counters_and_registers_are_always_true(node):
     node.register("r").set(False)
     assert all([node.counter("c"), node.register("r"), node.register("r", type=bool)])
@@ -232,12 +233,18 @@ def test_enum_members_are_stored_as_their_values(node):
         node.map(Text(f"{INTERNAL}x"))
 
 
+@pytest.mark.needs_packages("pydantic")
 def test_model_in_a_plain_map_suggests_a_type(node):
+    from tests.node.data.models import Flag
+
     with pytest.raises(TypeError, match="type=Flag"):
         node.map("m")["k"] = Flag(percent=1)
 
 
+@pytest.mark.needs_packages("pydantic")
 def test_repr_names_nodes_and_sharded_maps(node):
+    from tests.node.data.models import Flag
+
     assert repr(node) == f"<BlockingNode 'a' at {node.address}, running>"
     for cls in Node, AsyncioNode, BlockingNode:
         new = cls(config("b"))

@@ -275,6 +275,7 @@ async def use(node: Node, blocking: BlockingNode, threaded: AsyncioNode) -> None
 
 
 @pytest.mark.long
+@pytest.mark.needs_packages("mypy")
 def test_mypy_infers_the_type_of_the_values(tmp_path):
     (tmp_path / "usage.py").write_text(INFERENCE)
     command = [sys.executable, "-m", "mypy", "--strict", tmp_path / "usage.py"]

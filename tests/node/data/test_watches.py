@@ -14,7 +14,6 @@ from typing import Annotated
 
 import pytest
 import trio
-from pydantic import AfterValidator
 
 from coterie import AsyncioNode, BlockingNode, Config, Node
 from coterie.crdt import CrdtError, HybridClock, LWWMap, ORMap, Store
@@ -72,7 +71,10 @@ def test_exact_watch_ignores_longer_names(run_on_node):
     run_on_node(scenario)
 
 
+@pytest.mark.needs_packages("pydantic")
 def test_typed_watch_converts_outside_the_lock_and_survives_a_bad_value(run_on_node):
+    from pydantic import AfterValidator
+
     async def scenario(node):
         def require_unlocked(flag):
             assert not node._lock.critical_section._is_owned()

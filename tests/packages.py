@@ -1,0 +1,84 @@
+"""A pytest plugin that skips the tests whose optional packages are not installed.
+
+A test module is skipped if it cannot import a third-party package. A test that needs a package only
+while it runs says so with a mark, as in `@pytest.mark.needs_packages("pydantic")`.
+
+With `--require-packages`, such tests fail instead. The Makefile passes that option, because its
+environments are meant to be complete, and a skip would hide a gap in them.
+"""
+
+import re
+import sys
+from importlib.metadata import PackageNotFoundError, distribution, requires
+from importlib.util import find_spec
+
+import pytest
+
+
+def is_installed(package):
+    """Return whether `package`, a name on PyPI, is installed."""
+    try:
+        distribution(package)
+    except PackageNotFoundError:
+        return False
+    return True
+
+
+def packages_of(extra):
+    """Return the names of the packages that coterie's `extra` requires."""
+    marker = re.compile(f"extra == ['\"]{extra}['\"]")
+    return [re.match(r"[\w.-]+", line)[0] for line in requires("coterie") if marker.search(line)]
+
+
+def need_packages(config, *packages):
+    """Skip or fail the current test, unless all `packages` are installed."""
+    __tracebackhide__ = True
+    if missing := [package for package in packages if not is_installed(package)]:
+        reason = f"not installed: {', '.join(missing)}"
+        if config.getoption("require_packages"):
+            pytest.fail(reason)
+        pytest.skip(reason)
+
+
+def missing_package(error):
+    """Return the import name of the third-party package whose absence caused `error`, or None."""
+    if not isinstance(error, ModuleNotFoundError) or error.name is None:
+        return None
+    package = error.name.partition(".")[0]
+    # A missing module of an installed package, such as coterie, is a mistake in the import.
+    if package in sys.stdlib_module_names or find_spec(package) is not None:
+        return None
+    return package
+
+
+class SkippableModule(pytest.Module):
+    """A test module that is skipped if it imports a package that is not installed."""
+
+    def collect(self):
+        try:
+            return super().collect()
+        except self.CollectError as error:
+            if package := missing_package(error.__cause__):
+                pytest.skip(f"{self.nodeid} imports {package}, which is not installed")
+            raise
+
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--require-packages",
+        action="store_true",
+        help="fail, instead of skipping, the tests that need a package that is not installed",
+    )
+
+
+def pytest_pycollect_makemodule(module_path, parent):
+    if parent.config.getoption("require_packages"):
+        return None
+    return SkippableModule.from_parent(parent, path=module_path)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item):
+    __tracebackhide__ = True
+    for mark in item.iter_markers("needs_packages"):
+        need_packages(item.config, *mark.args)

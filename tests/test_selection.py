@@ -1,0 +1,117 @@
+"""The suite's own plugins select the right tests, and skip only for a missing package."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.packages import packages_of
+
+FILES = {
+    "pytest.ini": """
+[pytest]
+testpaths = tests
+pythonpath = tests
+markers =
+    fast
+    slow
+    long
+    needs_packages
+""",
+    "tests/conftest.py": 'pytest_plugins = ["packages", "tiers"]',
+    "tests/fast_tier.txt": "tests/core\ntests/test_mixed.py::test_listed\n",
+    "tests/core/test_core.py": """
+import pytest
+def test_quick(): pass
+@pytest.mark.slow
+def test_slow(): pass
+@pytest.mark.long
+def test_long(): pass
+""",
+    "tests/test_mixed.py": """
+def test_listed(): pass
+def test_listed_nowhere(): pass
+""",
+}
+
+
+@pytest.fixture
+def run_pytest(tmp_path):
+    """Return a function that runs pytest in a small project with copies of the plugins."""
+    (tmp_path / "tests/core").mkdir(parents=True)
+    for name, text in FILES.items():
+        (tmp_path / name).write_text(text)
+    for name in ("packages.py", "tiers.py"):
+        shutil.copy(Path(__file__).with_name(name), tmp_path / "tests")
+
+    def run(*arguments):
+        return subprocess.run(
+            [sys.executable, "-m", "pytest", "-q", "-rA", "--assert=plain", *arguments],
+            cwd=tmp_path,
+            env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+
+    return run
+
+
+def passed(result):
+    return set(re.findall(r"^PASSED .*::test_(\w+)", result.stdout, re.MULTILINE))
+
+
+def test_bare_command_collects_only_the_fast_tier(run_pytest, tmp_path):
+    (tmp_path / "tests/test_other.py").write_text("raise RuntimeError('collected')")
+    result = run_pytest()
+    assert passed(result) == {"quick", "listed"}
+    assert "`pytest tests` adds the slow tier" in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        (["tests"], {"quick", "slow", "listed", "listed_nowhere"}),
+        (["-k", "nowhere or long"], {"listed_nowhere"}),
+        (["tests/core/test_core.py::test_long"], {"long"}),
+        (["-m", "not fast"], {"slow", "long", "listed_nowhere"}),
+        (["-m", "", "tests/core"], {"quick", "slow", "long"}),
+    ],
+)
+def test_arguments_select_from_all_tiers(run_pytest, arguments, expected):
+    assert passed(run_pytest(*arguments)) == expected
+
+
+def test_selection_of_only_long_tests_says_how_to_run_them(run_pytest):
+    result = run_pytest("-k", "long")
+    assert result.returncode == pytest.ExitCode.NO_TESTS_COLLECTED
+    assert "only with `-m long`" in result.stdout
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import absent_package",
+        "import pytest\n@pytest.mark.needs_packages('absent_package')\ndef test_it(): pass",
+    ],
+    ids=["import", "mark"],
+)
+def test_missing_package_is_skipped_unless_packages_are_required(run_pytest, tmp_path, source):
+    (tmp_path / "tests/core/test_optional.py").write_text(source)
+    result = run_pytest()
+    assert result.returncode == 0
+    assert re.search("SKIPPED .* absent_package", result.stdout)
+    assert "ERROR tests/core/test_optional.py" in run_pytest("--require-packages").stdout
+
+
+def test_missing_module_of_an_installed_package_is_an_error(run_pytest, tmp_path):
+    (tmp_path / "tests/core/test_mistaken.py").write_text("import coterie.absent_module")
+    assert "ERROR tests/core/test_mistaken.py" in run_pytest().stdout
+
+
+def test_packages_of_an_extra_are_listed_without_their_versions():
+    assert set(packages_of("sim")) == {"greenlet", "time-machine"}
