@@ -51,4 +51,4 @@ class KeyRotation:
         return KEY_ROTATION_INTERVAL_NS - self._random.randrange(KEY_ROTATION_INTERVAL_NS // 6)
 
     def rotate(self, now: int) -> None:
-        self._membership.rekey(self.rotated_extensions(now))
+        self._membership.set_extensions(self.rotated_extensions(now))
