@@ -10,6 +10,13 @@ from hashlib import blake2b
 
 SHARDS = 1024
 
+ShardSet = int
+"""A set of shards as a bitmap, in which bit `n` stands for shard `n`. `a | b` is the union,
+`a & b` the intersection, and `a & ~b` the difference.
+"""
+
+NO_SHARDS: ShardSet = 0
+
 
 def shard_of(key: bytes) -> int:
     """Return the shard number of `key`, which includes the prefix that identifies its map."""
