@@ -87,36 +87,6 @@ def source_by_manifest(
     )
 
 
-# Backups of release 0.4.0 and earlier have no manifest. In the next two functions, `ahead` has the
-# replicas of which the backup has writes that this member lacks.
-
-
-def source_without_manifest(
-    here: Replicas, there: Replicas, members: Sequence[Claim], ahead: set[str]
-) -> Source:
-    """Classify an old backup."""
-    return _first_match(
-        # Everything that the backup would add was written by this cluster's members.
-        (bool(ahead) and ahead <= replicas_of(members), Source.THIS_CLUSTER),
-        # This may also be this cluster's own backup, but `COPY` is the safe guess.
-        (there.knows_any(here.ran), Source.COPY),
-    )
-
-
-def without_unrecorded_imports(
-    here: Replicas, there: Replicas, members: Sequence[Claim], ahead: set[str]
-) -> Replicas:
-    """Correct `here` for an old release, which recorded no imports.
-
-    If such a standby has restored its primary's backup, the primary's replicas appear to have run
-    in the standby. The primary's next backup exposes the mistake: it has newer writes of such a
-    replica, but no write of any member of the standby.
-    """
-    if not here.ran.isdisjoint(ahead) and not there.knows_any(replicas_of(members)):
-        return here._replace(ran=here.ran - there.known)
-    return here
-
-
 def replicas_of(members: Sequence[Claim]) -> set[str]:
     """Return the latest replica of each member."""
     return {replica_name(member.extensions) for member in members}

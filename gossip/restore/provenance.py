@@ -35,15 +35,9 @@ from coterie.crdt.core.fragment import Entry
 from coterie.gossip.member import LEFT, Claim
 from coterie.gossip.peer import Peer
 
-from .backup_source import (
-    Replicas,
-    Source,
-    replicas_of,
-    source_by_manifest,
-    source_without_manifest,
-    without_unrecorded_imports,
-)
+from .backup_source import Replicas, Source, replicas_of, source_by_manifest
 from .imports import Imports
+from .old_backups import source_without_manifest, without_unrecorded_imports
 
 
 def known_members(peer: Peer) -> list[Claim]:
