@@ -141,7 +141,8 @@ class ClusterClock:
         self._wall = wall
         self._uptime = uptime or wall
         self._next_counter = next_counter
-        self._started_at = self._last_read_at = self._uptime()
+        self._started_at = self._uptime()
+        self._last_read_at = self._started_at
         self._local = LocalClock(wall() - self._started_at, stable_since=self._started_at)
         self._sample = ClockSample()
         self._followed_offset: int | None = None

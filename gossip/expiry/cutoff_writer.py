@@ -158,7 +158,8 @@ class CutoffWriter:
         if not deadlines and (final := [cutoff for cutoff in mistaken if cutoff.is_final]):
             # A final cutoff has removed its deadline from the store, but keeps a copy. Restore the
             # latest copy, and correct its time if this process had set it with a wrong clock.
-            stamp, replica, counter, _ = deadline = final[-1].deadline
+            deadline = final[-1].deadline
+            stamp, replica, counter, _ = deadline
             at = max(0, due_at(deadline) + self._clock.correction(deadline))
             deadlines = ((stamp, replica, counter, at // MILLISECOND),)
         cutoffs = [*self._deadlines.cutoffs(name).values(), *self._names.expired[name].unpublished]

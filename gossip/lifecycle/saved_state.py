@@ -127,8 +127,9 @@ def key_ranges(
                 entries[key] = target.entries[key] if target.entries.get(key) == entry else entry
             if key_context != NO_KEY_CONTEXT:
                 key_contexts[key] = key_context
-        bounds = keys[start] if start else b"", keys[end] if end < len(keys) else None
+        low = keys[start] if start else b""
+        high = keys[end] if end < len(keys) else None
         fragment = Fragment(entries, source.context, key_contexts)
         deadlines.read(fragment)
-        yield bounds, fragment
+        yield (low, high), fragment
         deadlines.on_merged(fragment, saved_at)

@@ -26,7 +26,8 @@ class NameConflicts:
         self._grace_ns = grace_ns
         self._on_conflict = on_conflict
         self._next_report_at = 0
-        self._first_seen_at = self._last_seen_at = -REPORT_INTERVAL_NS
+        self._first_seen_at = -REPORT_INTERVAL_NS
+        self._last_seen_at = -REPORT_INTERVAL_NS
 
     def record_conflict(self, address: Address, now: int, grace_ns: int = 0) -> None:
         """Record that the process at `address` uses the local name or key.

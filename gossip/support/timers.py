@@ -105,7 +105,8 @@ class Timers(TimerScope):
             heap[:] = live.values()
             heapify(heap)
         while heap:
-            deadline, _, key, _ = first = heap[0]
+            first = heap[0]
+            deadline, _, key, _ = first
             if live.get(key) is first:
                 self.next = deadline
                 return

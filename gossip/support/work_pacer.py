@@ -48,8 +48,9 @@ class WorkPacer:
         idle, the caller may skip `begin_wakeup` and `end_wakeup`.
         """
         self._counted_writes = 0
+        """The store's total of local writes at the latest `end_wakeup`."""
         self._counted_merges = 0
-        """The store's totals of local writes and merged updates at the latest `end_wakeup`."""
+        """The store's total of merged updates at the latest `end_wakeup`."""
         self._extra_updates = 0
         self._unindexed_updates = 0
         """The number of updates since the store's indexes last got a slice."""

@@ -150,5 +150,6 @@ class CongestionController:
             self._before_loss = None
 
     def _reduce(self, window: int, now: int) -> None:
-        self.window = self._slow_start_threshold = max(MIN_WINDOW_BYTES, window)
+        self.window = max(MIN_WINDOW_BYTES, window)
+        self._slow_start_threshold = self.window
         self._reduced_at = now
