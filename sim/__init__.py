@@ -30,6 +30,7 @@ The package has these layers, from the bottom up:
 
 * `environment/`: virtual time, random streams, clocks, disks, hosts, links and the trace.
 * `invariants/`: a checker for each guarantee.
+* `recorder`, `operator_state`, `transit`, `commits` and `applications`: the parts of the driver.
 * `driver`: the event loop.
 * `node_handle`, `partitions` and `simulation`: the API that scenarios use.
 * `plans/`: runs described as data, the available actions, and the plan runner.

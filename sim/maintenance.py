@@ -29,13 +29,13 @@ from coterie.gossip.restore.options import RestoreOptions
 from coterie.gossip.restore.provenance import known_members
 from coterie.gossip.restore.replicated import StoreRestore
 from coterie.gossip.restore.report import Tally
-from coterie.sim.driver import LatestErasure
 from coterie.sim.environment import byzantine
 from coterie.sim.environment.event_queue import nanoseconds
 from coterie.sim.environment.random_streams import stream
 from coterie.sim.environment.trace import Kind
 from coterie.sim.invariants.catalog import Exemption
 from coterie.sim.node_handle import Handle
+from coterie.sim.operator_state import LatestErasure
 
 
 def erase(node: Handle, name: str, key: str | None) -> bool:
@@ -49,14 +49,14 @@ def erase(node: Handle, name: str, key: str | None) -> bool:
     if not store.remove(keys) and not is_deleted:
         return False
     replica, counter = write_barrier(store)
-    node._driver.erasures[name] = LatestErasure((replica, counter), key)
+    node._driver.operator.erasures[name] = LatestErasure((replica, counter), key)
     return True
 
 
 def purge(node: Handle, name: str) -> bool:
     """Remove the invisible leaves of the latest erasure of `name`, if that erasure is stable."""
     store = node._unpaused_peer().store
-    erasure = node._driver.erasures.get(name)
+    erasure = node._driver.operator.erasures.get(name)
     if erasure is None or erasure.barrier_dot not in store.stable:
         return False
     checker = node._driver.checkers.data.lanes

@@ -29,7 +29,8 @@ from coterie.gossip.member import Recipient, State
 from coterie.gossip.wire.claims import encode_claim
 from coterie.gossip.wire.messages import encode_claims
 from coterie.gossip.wire.query_filter import where
-from coterie.sim.driver import Driver, QueryBehavior
+from coterie.sim.applications import QueryBehavior
+from coterie.sim.driver import Driver
 from coterie.sim.environment.byzantine import LIES
 from coterie.sim.environment.clocks import drift
 from coterie.sim.environment.disk import Health, Snapshot, check_record_count
@@ -198,7 +199,7 @@ class Handle(NamedValues):
         except TooManyEvents as error:
             raise SimError(f"{self.name}: {error}") from None
         self._record_action(f"{number} {topic} {payload!r}?")
-        driver.query_behaviors[peer.name, number] = behavior
+        driver.applications.query_behaviors[peer.name, number] = behavior
         driver.checkers.broadcasts.on_send(
             host, peer, number, topic, payload, driver.queue.now, names, is_filtered=bool(zone)
         )
@@ -344,7 +345,7 @@ class Handle(NamedValues):
             is_admitted = peer.rate_counters.add(key, window_ns, n, HITS_PER_WINDOW) is not None
             if is_admitted:
                 checker.on_approximate_hits(
-                    host, peer, limit, n, driver.queue.now, fault_free=driver.is_fault_free
+                    host, peer, limit, n, driver.queue.now, fault_free=driver.recorder.is_fault_free
                 )
             return is_admitted
         hit: Hit | None = None
@@ -394,7 +395,7 @@ class Handle(NamedValues):
             know all members. Unknown members would have to rejoin.
         """
         peer = self._unpaused_peer()
-        key = self._driver.secret_of(secret)
+        key = self._driver.operator.secret_of(secret)
         is_keyring_full = len(peer.keys.ring.secrets) == MAX_SECRETS
         if key in peer.keys.ring.secrets or is_keyring_full or not self._is_keyring_complete():
             return False
@@ -412,7 +413,7 @@ class Handle(NamedValues):
             members, because the new keyring would lock out the unknown members.
         """
         peer = self._unpaused_peer()
-        key = self._driver.secret_of(secret)
+        key = self._driver.operator.secret_of(secret)
         if not self._is_keyring_complete():
             return False
         if set(peer.keys.ring.secrets) <= {key} or key not in peer.keys.ring.secrets:
@@ -434,11 +435,11 @@ class Handle(NamedValues):
             know all members. Unknown members would be expelled too.
         """
         peer = self._unpaused_peer()
-        key = self._driver.secret_of(secret)
+        key = self._driver.operator.secret_of(secret)
         if name == self.name or key in peer.keys.ring.secrets or not self._is_keyring_complete():
             return False
         self._record_fault(Kind.SAY, f"expels {name} with the secret {secret}")
-        self._driver.expelled.add(name)
+        self._driver.operator.expelled.add(name)
         self._driver.checkers.sharding.connectivity.expelled.add(name)
         self._driver.checkers.on_forced_leave(self._driver.member_of(name))
         peer.keys.expel([self._driver.member_of(name)], key, self._clock)
@@ -453,7 +454,7 @@ class Handle(NamedValues):
         keys = self._peer().keys
         listed = {claim.name for claim in keys._all_claims() if keys._should_list(claim)}
         hosts = self._driver.hosts
-        expelled = self._driver.expelled
+        expelled = self._driver.operator.expelled
         return all(host.member in listed or host.name in expelled for host in hosts)
 
     def _after_keyring_change(self, peer: Peer) -> None:
@@ -528,7 +529,7 @@ class Handle(NamedValues):
         driver = self._driver
         host = self._host
         now = driver.queue.now
-        is_only_fault = not power and driver.is_undisturbed
+        is_only_fault = not power and driver.recorder.is_undisturbed
         self._record_fault(Kind.POWER_LOSS if power else Kind.CRASH)
         if is_only_fault:
             delay = nanoseconds(driver.network.faults.delay, "delay")
@@ -562,8 +563,8 @@ class Handle(NamedValues):
             raise SimError("cannot restart with both lose_disk and a snapshot")
         # Rejoining with the same disk after a graceful leave is not a fault.
         if not host.departed or lose_disk or disk is not None:
-            driver.is_fault_free = False
-        driver.last_fault_at = driver.queue.now
+            driver.recorder.is_fault_free = False
+        driver.recorder.last_fault_at = driver.queue.now
         if host.peer is not None:  # The previous process is still leaving.
             driver.checkers.on_exit(host, driver.network, driver.queue.now)
         host.reset_process_state()
@@ -607,14 +608,14 @@ class Handle(NamedValues):
         driver = self._driver
         if self._host.paused:
             raise SimError(f"{self.name} cannot leave while it is paused; call resume() first")
-        driver.record_action(self._host, "", Kind.LEAVE)
+        driver.recorder.record_action(self._host, "", Kind.LEAVE)
         handover_ns = nanoseconds(handover, "handover")
         deadline = self._clock + handover_ns
         driver.checkers.departures.on_leave(
             self._host,
             peer,
             deadline,
-            fault_free=driver.is_fault_free,
+            fault_free=driver.recorder.is_fault_free,
             has_handover=bool(handover_ns),
         )
         driver.checkers.exemptions.on_leave(self._host, driver.queue.now)
@@ -683,7 +684,7 @@ class Handle(NamedValues):
         """
         if type(forwarded) is not bool:
             raise SimError(f"forwarded must be true or false, got {forwarded!r}")
-        self._driver.rebind(self._host, forwarded=forwarded)
+        self._driver.transit.rebind(self._host, forwarded=forwarded)
 
     def disk(self, **health: float | timedelta) -> None:
         """Replace the disk's fault settings. Omitted settings revert to their defaults.
@@ -745,7 +746,7 @@ class Handle(NamedValues):
         for host in (host_a, host_b):
             if host.peer is not None or not host.boots or host.diskless:
                 return False
-        self._driver.disturb(Kind.SWAP, host_a.index, host_b.index)
+        self._driver.recorder.disturb(Kind.SWAP, host_a.index, host_b.index)
         host_a.disk, host_b.disk = host_b.disk, host_a.disk
         checkers.data.on_disks_swapped(host_a, host_b)
         checkers.services.on_directories_moved(host_a.disk.identity, host_b.disk.identity)
@@ -773,10 +774,10 @@ class Handle(NamedValues):
         return self._host.clocks.monotonic()
 
     def _record_action(self, description: str) -> None:
-        self._driver.record_action(self._host, description)
+        self._driver.recorder.record_action(self._host, description)
 
     def _perform_effects(self, peer: Peer) -> None:
         self._driver.perform(self._host, peer, self._clock)
 
     def _record_fault(self, kind: Kind, payload: object = "") -> None:
-        self._driver.disturb(kind, self._host.index, payload=str(payload).encode())
+        self._driver.recorder.disturb(kind, self._host.index, payload=str(payload).encode())

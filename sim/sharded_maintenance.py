@@ -97,7 +97,7 @@ def back_up(node: Handle, key: str) -> bool:
 
     def fetch(required: CausalContext, advanced: list[int] | None) -> None:
         if snapshot.seen.covers(required):
-            node._driver.shard_snapshots[shard_id] = snapshot
+            node._driver.operator.shard_snapshots[shard_id] = snapshot
         elif advanced:
             requests.fetch(sources[0], {shard_id: snapshot}, partial(fetch, required), node._clock)
 
@@ -114,7 +114,7 @@ def restore(node: Handle, key: str) -> bool:
     """
     requests = node._unpaused_peer().shard_snapshots
     shard_id, _ = shard_key_of(key)
-    snapshot = node._driver.shard_snapshots.get(shard_id)
+    snapshot = node._driver.operator.shard_snapshots.get(shard_id)
     if snapshot is None:
         return False
 

@@ -64,6 +64,9 @@ MAX_WAKEUPS_PER_INSTANT = 1000
 far more than any burst of local writes needs.
 """
 
+MAX_WAKEUPS_PER_MS = 50 * MAX_WAKEUPS_PER_INSTANT
+"""The limit that catches a timer that keeps rescheduling itself one nanosecond ahead."""
+
 SAME_EPOCH_EVENTS = (gossip.MemberSuspected, gossip.MemberRecovered, gossip.MemberUpdated)
 """Events that always refer to an already known epoch of a member. Any other event may be the first
 of a new epoch, in which incarnation numbers start over.
@@ -137,6 +140,15 @@ class Checkers:
         """Record the latest writes of the application on `host`."""
         self.encryption.last_activity = now
         self.data.on_write(host, peer, now)
+
+    def on_wake(self, host: Host, now: int) -> None:
+        """Record that the timer of a process fires, and abort the run if the process is stuck."""
+        wakes = host.wakes
+        wakes.count(now)
+        earlier_wakes = wakes.in_millisecond - 1
+        if wakes.in_instant > MAX_WAKEUPS_PER_INSTANT or earlier_wakes > MAX_WAKEUPS_PER_MS:
+            self.on_livelock(host, now)
+        self.suspicions.is_timer_step = True
 
     def on_step(self, host: Host, peer: Peer, now: int, clock: int) -> None:
         """Check a process after a step, and periodically check its full state."""

@@ -124,7 +124,7 @@ def repeat_secret_removals(sim: Simulation, core: Collection[str]) -> bool:
 
 def _locked_out(sim: Simulation, core: Collection[str]) -> list[str]:
     """Return the nodes that lack the valid secret, and cannot receive it from another member."""
-    valid_secret = sim._driver._configured_secret()
+    valid_secret = sim._driver.operator.configured_secret()
     peers = _peers(sim, core)
     rings = [peer.keys.ring for peer in peers.values()]
     winner = max(rings, key=lambda ring: ring.order, default=None)
@@ -320,13 +320,13 @@ def heal_core(sim: Simulation, *, heal_all: bool = False) -> list[str]:
     random = stream(sim.seed, "core")
     names = [node.name for node in sim.nodes]
     size = random.choice([len(names), random.randint(len(names) // 2 + 1, len(names))])
-    core = set(names if heal_all else random.sample(names, size)) - sim._driver.expelled
+    core = set(names if heal_all else random.sample(names, size)) - sim._driver.operator.expelled
     sim.heal()
     for peer in current_peers(sim._driver.hosts):
         stop_garbling(peer)
     for name in sorted(core):
         repair_node(sim, name)
-    if not is_connected(sim, core) and "n0" not in {*core, *sim._driver.expelled}:
+    if not is_connected(sim, core) and "n0" not in {*core, *sim._driver.operator.expelled}:
         # n0 has the only address that is configured on every node.
         core.add("n0")
         repair_node(sim, "n0")

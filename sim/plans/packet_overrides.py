@@ -45,7 +45,7 @@ class PacketOverrides:
 def override_next_datagram(sim: Simulation, a: str, b: str, arrives: Sequence[float]) -> None:
     """Deliver the next datagram from `a` to `b` once per delay in `arrives`, given in seconds."""
     driver = sim._driver
-    driver.is_fault_free = False
+    driver.recorder.is_fault_free = False
     overrides = getattr(driver.network.carry, "__self__", None)
     if not isinstance(overrides, PacketOverrides):
         overrides = PacketOverrides(driver.network)

@@ -17,8 +17,8 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, NamedTuple
 
-from coterie.sim.driver import INITIAL_SECRET_NAME
 from coterie.sim.environment.byzantine import LIES
+from coterie.sim.operator_state import INITIAL_SECRET_NAME
 from coterie.sim.partitions import SHAPES
 from coterie.sim.plans.distributions import draw_intensity, log_uniform
 

@@ -15,7 +15,9 @@ REST_OF_NONCE, TAG = bytes(NONCE_BYTES - HINT_BYTES), bytes(TAG_BYTES)
 
 def strip(simulation: Simulation) -> None:
     """Disable encryption and the checkers, leaving the members, the codec and the trace hash."""
-    simulation._driver.checkers = NullCheckers()
+    checkers = simulation._driver.checkers
+    checkers.__class__ = NullCheckers
+    checkers.encryption.__class__ = NullWireChecker
     for host in simulation._driver.hosts:
         host.process.components.channel.sessions.__class__ = PlaintextSessions
 
@@ -39,10 +41,6 @@ class PlaintextSessions(SessionTable):
 
 class NullCheckers(Checkers):
     """Checkers that ignore steps and datagrams."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.encryption = NullWireChecker(0, self.report)
 
     def on_step(self, *_: object) -> None:
         """Do nothing."""

@@ -123,7 +123,7 @@ def test_rejoin_after_a_graceful_leave_is_not_a_fault() -> None:
     sim.run(5.0)
     sim["n2"].restart()
     sim.run(30.0)
-    assert sim._driver.is_fault_free
+    assert sim._driver.recorder.is_fault_free
     assert sim.converged()
     sim.check()
 
