@@ -63,6 +63,8 @@ RING_AT = SLOTS_AT + SLOTS * SLOT.size
 
 MAX_READERS = 1024
 COUNTERS_PER_READER = 64
+NO_COUNTER = 0
+"""The counter number of a value whose reads are not reported. The real counters follow it."""
 REPORT_BYTES = SLOTS + MAX_READERS * COUNTERS_PER_READER * 8
 
 LEASE_SECONDS = 1.0
@@ -238,7 +240,8 @@ class MemoryReader:
         memory = self._memory
         slot = slot_of(name, str.encode(key, errors="surrogatepass"))
         slot_at = SLOTS_AT + slot * SLOT.size
-        position, size, checksum = content = SLOT.unpack_from(memory, slot_at)
+        content = SLOT.unpack_from(memory, slot_at)
+        position, size, checksum = content
         if not 0 < size <= MAX_RECORD_BYTES:
             return None
         start = RING_AT + position % RING_BYTES
@@ -260,7 +263,7 @@ class MemoryReader:
         # that freezes the time.
         if now + monotonic_lead >= expires_at or time.time() + wall_lead >= expires_at:
             return None
-        if counter:
+        if counter != NO_COUNTER:
             # CPython runs no other thread and no signal handler within this statement.
             self._counters[counter] += 1
             self._marks[slot] = 1

@@ -201,7 +201,7 @@ def test_worker_gets_no_wrong_value(host, check):
 
 
 BUGS = {
-    "no withdrawal": (race, "            withdraw(key)", "            pass"),
+    "no withdrawal": (race, "            withdraw(store_key)", "            pass"),
     "no comparison of keys": (race, "not str.__eq__(own_key, key)", "False"),
     "no validation": (
         lambda host, bug: race(host, bug, SLOW_COPY, rounds=40),
@@ -211,8 +211,12 @@ BUGS = {
     "no checksum": (read_damaged_memory, "crc32(data) != checksum", "False"),
     "no check of the lock": (read_after_a_kill, "not self.is_agent_alive()", "False"),
     "no monotonic expiry": (read_after_the_expiry, "now + monotonic_lead >= expires_at", "False"),
-    "no totals": (read_after_each_change, "self._withdraw_integer(key[:length])", "None"),
-    "no deletions": (read_after_each_change, "[companion_prefix] = withdraw", "[b''] = withdraw"),
+    "no totals": (
+        read_after_each_change,
+        "self._withdraw_integer(totals.store_key(token))",
+        "None",
+    ),
+    "no deletions": (read_after_each_change, "[deleted.prefix] =", "[b''] ="),
 }
 
 
