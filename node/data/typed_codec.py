@@ -1,13 +1,20 @@
 """Converts typed values to their stored form and back. Importing this module imports pydantic.
 
-The stored form is pydantic's default dump in JSON mode, on which untyped readers rely. Each write
-is read back and compared with the original. Only if that fails does the codec try other forms:
+The stored form is pydantic's default dump in JSON mode, on which untyped readers rely. The codec
+reads each dump back, and compares the result with the original. The outcome decides the next step:
 
-1. Another kind of dump: by alias, for a round trip, or with binary data left as `bytes`.
-2. A dump that tolerates default values of the wrong type.
-3. A dump in which each object of an undeclared class is replaced. If the field `user: User` of an
-   `Order` holds a `UserRow`, the codec validates `to_input(order)`, and `substitute` takes only the
-   `User` from the result. The write is refused if that would lose a field.
+    outcome of the default dump   next step
+    `Encoded`, without losses     None. This is the usual case.
+    `Encoded`, with losses        Use an alternative dump if it loses less.
+    `Unreadable`                  Try the alternative dumps, then a dump that tolerates defaults
+                                  of the wrong type, and then a substitution.
+    `WrongClass`                  Try a substitution.
+
+An alternative dump is by alias, for a round trip, or leaves binary data as `bytes`.
+
+A substitution replaces each object of an undeclared class. If the field `user: User` of an `Order`
+holds a `UserRow`, the codec validates the order, and `substitute` takes only the `User` from the
+result. The write is refused if that would lose a field.
 
 A value that contains iterators gets no second attempt, because the first dump has consumed them.
 """
@@ -16,10 +23,10 @@ from __future__ import annotations
 
 import dataclasses
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy, deepcopy
 from enum import Enum
+from functools import partial
 from typing import Any
 
 from pydantic import BaseModel, RootModel, TypeAdapter
@@ -37,10 +44,37 @@ from coterie.node.data.typed_comparison import (
 )
 from coterie.node.data.typed_schema import SchemaFacts
 
-Encoded = tuple[Any, Sequence[str]]
-"""A stored form, and the paths of the parts that would be read back differently."""
-
 COLLECTIONS = (list, tuple, set, frozenset, deque)
+
+
+@dataclasses.dataclass(slots=True)
+class Encoded:
+    """A stored form that can be read back."""
+
+    data: Any
+    losses: Sequence[str]
+    """The paths of the parts that would be read back differently."""
+
+
+@dataclasses.dataclass(slots=True)
+class Unreadable:
+    """The value could not be dumped, or its dump could not be read back."""
+
+    error: Exception
+
+
+@dataclasses.dataclass(slots=True)
+class WrongClass:
+    """The value contains an object of an undeclared class, which cannot be stored as it is."""
+
+    error: Exception
+
+
+Failure = Unreadable | WrongClass
+Outcome = Encoded | Failure
+
+Dump = Callable[[Any], Any]
+"""A function that converts a value to one of its possible stored forms."""
 
 
 class Codec:
@@ -54,77 +88,76 @@ class Codec:
         self._facts = SchemaFacts(adapter.core_schema)
         self._comparison = Comparison(self._facts)
         self._aliases = AliasResolver(adapter.core_schema, self._facts)
+        self._default_dump = partial(self._dump, mode="json", warnings="error")
+        self._alternative_dumps = self._list_alternative_dumps()
 
     def encode(self, value: Any) -> Encoded:
         """Return the stored form of `value`, and what that form loses."""
-        try:
-            return self._encode_declared(value)
-        except Exception:
-            if not self._facts.has_iterators and (encoded := self._encode_substituted(value)):
-                return encoded
-            raise
+        if self._facts.has_iterators:
+            outcome = self._try_dump(self._default_dump, value)
+        else:
+            outcome = self._try_all_dumps(value)
+            if not isinstance(outcome, Encoded):
+                outcome = self._try_substitutions(value, outcome)
+        if isinstance(outcome, Encoded):
+            return outcome
+        raise outcome.error
 
-    def _encode_substituted(self, value: Any) -> Encoded | None:
-        """Encode `value` after converting its instances of other classes, if it has any.
+    def _try_all_dumps(self, value: Any) -> Outcome:
+        """Return the best stored form of `value`, or else the failure of the default dump."""
+        outcome = self._try_dump(self._default_dump, value)
+        if isinstance(outcome, Encoded) and outcome.losses:
+            alternative = self._best_of(self._alternative_dumps, value)
+            if alternative is not None and set(alternative.losses) < set(outcome.losses):
+                outcome = alternative
+        elif isinstance(outcome, Unreadable):
+            alternative = self._best_of(self._alternative_dumps, value)
+            if alternative is None:
+                alternative = self._best_of([self._dump_with_raw_defaults], value)
+            if alternative is not None:
+                outcome = alternative
+        return outcome
 
-        Raises:
-            ValueError: A field of such an instance would be lost or changed.
-        """
-        refusal = None
-        for validate in (self._validate_dump, self._validate_fields):
-            try:
-                declared = substitute(value, validate(value), self._comparison)
-                data, _ = self._encode_declared(declared)
-            except Exception:  # noqa: BLE001, S112  # The caller reports the original error.
+    def _best_of(self, dumps: Sequence[Dump], value: Any) -> Encoded | None:
+        """Return the result of the first dump that loses least, or None if all `dumps` fail."""
+        best: Encoded | None = None
+        for dump in dumps:
+            outcome = self._try_dump(dump, value)
+            if not isinstance(outcome, Encoded):
                 continue
-            differences = self._comparison.differences(value, self.decode(data))
-            try:
-                return data, self._losses(differences, is_substituted=True)
-            except ValueError as error:
-                refusal = error
-        if refusal:
-            raise refusal from None
-        return None
+            if not outcome.losses:
+                return outcome
+            if best is None or len(outcome.losses) < len(best.losses):
+                best = outcome
+        return best
 
-    def _validate_dump(self, value: Any) -> Any:
-        """Convert `value` to the declared classes by dumping it and reading the dump."""
-        return self.decode(self._dump(value, mode="json", warnings=False, round_trip=True))
+    def _try_dump(self, dump: Dump, value: Any) -> Outcome:
+        """Dump `value`, read the dump back, and compare the result with `value`.
 
-    def _validate_fields(self, value: Any) -> Any:
-        """Convert `value` to the declared classes by validating its attributes, without a dump."""
-        fields = to_input(value, self._facts)
-        return self._validator.validate_python(
-            fields, strict=False, from_attributes=True, by_name=True, by_alias=False
-        )
-
-    def _encode_declared(self, value: Any) -> Encoded:
-        """Encode a `value` that has the declared class in each place."""
+        Each step runs the application's serializers, validators or properties, which may raise any
+        exception.
+        """
         try:
-            data = self._dump(value, mode="json", warnings="error")
+            data = dump(value)
             # Decoding also checks constraints and required keys, which serialization ignores.
             differences = self._comparison.differences(value, self.decode(data))
-        except Exception:
-            if self._facts.has_iterators:
-                raise
-            if encoded := self._encode_alternative(value) or self._encode_with_raw_defaults(value):
-                return encoded
-            raise
+        except Exception as error:  # noqa: BLE001
+            return Unreadable(error)
         if not differences:
-            return data, ()
-        losses = self._losses(differences)
-        if not self._facts.has_iterators and (alternative := self._encode_alternative(value)):
-            _, alternative_losses = alternative
-            if set(alternative_losses) < set(losses):
-                return alternative
-        return data, losses
+            return Encoded(data, ())
+        try:
+            # A value with iterators cannot be dumped again after a substitution.
+            losses = self._losses(differences, can_substitute=not self._facts.has_iterators)
+        except Exception as error:  # noqa: BLE001
+            return WrongClass(error)
+        return Encoded(data, losses)
 
-    def _losses(self, differences: Differences, *, is_substituted: bool = False) -> list[str]:
+    def _losses(self, differences: Differences, *, can_substitute: bool) -> list[str]:
         """Return the paths of the changed values.
 
-        An object of an undeclared class must be substituted even if it loses nothing. Its own dump
-        could lack a field of the declared class, whose default factory would then run on every
-        read. This method therefore raises, and `encode` tries again with a substitution. A type
-        with iterators is exempt, because its values cannot be dumped twice.
+        If `can_substitute` is true, an object of an undeclared class is refused even if it loses
+        nothing, so that `encode` goes on to substitute it. The object's own dump could lack a field
+        of the declared class, whose default factory would then run on every read.
 
         Raises:
             ValueError: An object of an undeclared class loses a field, or has yet to be
@@ -137,9 +170,7 @@ class Codec:
                 continue
             # `lost` is a path such as ".email", or "" for the whole object. None means no loss.
             lost = next(self._comparison.find_lost_fields(written, read), None)
-            # A value with iterators cannot be dumped again after a substitution.
-            needs_substitution = not (is_substituted or self._facts.has_iterators)
-            if lost is not None or needs_substitution:
+            if lost is not None or can_substitute:
                 place = f" at {path.removeprefix('.')}" if path else ""
                 loss = f", whose field {lost[1:]} would be lost or changed" if lost else ""
                 raise ValueError(
@@ -147,34 +178,67 @@ class Codec:
                 )
         return list(paths)
 
-    def _encode_alternative(self, value: Any) -> Encoded | None:
-        """Return the readable alternative to the default form that loses least, if there is any."""
-        # `round_trip` keeps `Json` fields as text, and omits computed fields.
-        forms: list[dict[str, Any]] = [{"mode": "json", "round_trip": True}]
-        if self._facts.aliases or self._facts.has_crossed_aliases:
-            forms += [forms[0] | {"by_alias": by_alias} for by_alias in (False, True)]
-        if self._facts.has_bytes and not self._facts.has_json_serializers:
-            forms.append({"mode": "python", "round_trip": True})
-        readable: list[Encoded] = []
-        for form in forms:
-            with suppress(Exception):
-                data = self._dump(value, warnings="error", **form)
-                if form["mode"] == "python":
-                    data = _to_json_with_bytes(data)
-                losses = self._losses(self._comparison.differences(value, self.decode(data)))
-                readable.append((data, losses))
-                if not losses:
-                    break
-        return min(readable, key=lambda encoded: len(encoded[1]), default=None)
+    # The dumps other than the default.
 
-    def _encode_with_raw_defaults(self, value: Any) -> Encoded | None:
-        """Encode `value` if only its defaults have the wrong type, as in `price: Decimal = 0`."""
-        with suppress(Exception):
-            # This raises if any other field has the wrong type.
-            self._dump(value, mode="json", warnings="error", exclude_defaults=True)
-            data = self._dump(value, mode="json", warnings=False)
-            return data, self._losses(self._comparison.differences(value, self.decode(data)))
-        return None
+    def _list_alternative_dumps(self) -> list[Dump]:
+        """Return the alternative dumps that can help with this type, in order of preference."""
+        # `round_trip` keeps `Json` fields as text, and omits computed fields.
+        round_trip = partial(self._dump, mode="json", warnings="error", round_trip=True)
+        dumps: list[Dump] = [round_trip]
+        if self._facts.aliases or self._facts.has_crossed_aliases:
+            dumps.append(partial(round_trip, by_alias=False))
+            dumps.append(partial(round_trip, by_alias=True))
+        if self._facts.has_bytes and not self._facts.has_json_serializers:
+            dumps.append(self._dump_with_bytes)
+        return dumps
+
+    def _dump_with_bytes(self, value: Any) -> Any:
+        dumped = self._dump(value, mode="python", warnings="error", round_trip=True)
+        return _to_json_with_bytes(dumped)
+
+    def _dump_with_raw_defaults(self, value: Any) -> Any:
+        """Dump `value` if only its defaults have the wrong type, as in `price: Decimal = 0`."""
+        # This raises if any other field has the wrong type.
+        self._dump(value, mode="json", warnings="error", exclude_defaults=True)
+        return self._dump(value, mode="json", warnings=False)
+
+    # Substitution.
+
+    def _try_substitutions(self, value: Any, failure: Failure) -> Outcome:
+        """Encode `value` after converting its objects of undeclared classes, if it has any.
+
+        Returns:
+            The first substitution that loses no field of such an object. If there is none, a
+            `WrongClass` that names a lost field, or else the `failure` of the original value.
+        """
+        for validate in (self._validate_dump, self._validate_fields):
+            try:
+                declared = substitute(value, validate(value), self._comparison)
+            except Exception:  # noqa: BLE001, S112  # `failure` describes the problem better.
+                continue
+            outcome = self._try_all_dumps(declared)
+            if not isinstance(outcome, Encoded):
+                continue
+            # `outcome.losses` is relative to `declared`, but the application has written `value`.
+            differences = self._comparison.differences(value, self.decode(outcome.data))
+            try:
+                return Encoded(outcome.data, self._losses(differences, can_substitute=False))
+            except ValueError as error:
+                failure = WrongClass(error)
+        return failure
+
+    def _validate_dump(self, value: Any) -> Any:
+        """Convert `value` to the declared classes by dumping it and reading the dump."""
+        return self.decode(self._dump(value, mode="json", warnings=False, round_trip=True))
+
+    def _validate_fields(self, value: Any) -> Any:
+        """Convert `value` to the declared classes by validating its attributes, without a dump."""
+        fields = to_input(value, self._facts)
+        return self._validator.validate_python(
+            fields, strict=False, from_attributes=True, by_name=True, by_alias=False
+        )
+
+    # Decoding.
 
     def decode(self, data: Any) -> Any:
         """Return the value that the plain `data` represents."""
@@ -268,15 +332,17 @@ def substitute(value: Any, validated: Any, comparison: Comparison) -> Any:
         items = [substitute(a, b, comparison) for a, b in zip(value, validated, strict=True)]
         if isinstance(value, deque):
             return deque(items, value.maxlen)
+        # A named tuple is built from an iterable by its `_make`.
         return getattr(value, "_make", type(value))(items)
     result = copy(value)
     if isinstance(value, Mapping):
         for key, item in value.items():
             result[key] = substitute(item, validated.get(key), comparison)
     else:
-        ours = field_values(value)
-        theirs = field_values(validated)
-        for name in fields_of(type(value)) & ours.keys():
+        fields = field_values(value)
+        validated_fields = field_values(validated)
+        for name in fields_of(type(value)) & fields.keys():
+            field = substitute(fields[name], validated_fields.get(name), comparison)
             # The class may be frozen.
-            object.__setattr__(result, name, substitute(ours[name], theirs.get(name), comparison))
+            object.__setattr__(result, name, field)
     return result
