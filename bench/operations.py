@@ -61,19 +61,20 @@ def run_round(servers: Servers, operation: str, clients: int) -> Cost:
 def measure(progress: Progress) -> Iterator[Measurement]:
     with ExitStack() as stack:
         sites = web.start_sites(stack, ["HostAgent", "redis"], CLIENTS, progress)
-        if sites:
-            for label, operation in OPERATIONS.items():
-                progress(label)
-                costs: dict[str, list[float]] = {name: [] for name in sites}
-                ceilings: dict[str, list[float]] = {name: [] for name in sites}
-                for _ in range(web.ROUNDS):
-                    for name, servers in sites.items():
-                        costs[name].append(1e6 * run_round(servers, operation, 1).total)
-                        ceilings[name].append(1 / run_round(servers, operation, CLIENTS).server)
-                for metric, unit, samples in (
-                    ("CPU per call, one client", "µs", costs),
-                    (f"calls per server CPU second, {CLIENTS} clients", "1/s", ceilings),
-                ):
-                    own = samples["HostAgent"]
-                    others = {"redis": samples.get("redis", [])}
-                    yield summarize("operations", f"{label}: {metric}", own, unit, others=others)
+        if not sites:
+            return
+        for label, operation in OPERATIONS.items():
+            progress(label)
+            costs: dict[str, list[float]] = {name: [] for name in sites}
+            ceilings: dict[str, list[float]] = {name: [] for name in sites}
+            for _ in range(web.ROUNDS):
+                for name, servers in sites.items():
+                    costs[name].append(1e6 * run_round(servers, operation, 1).total)
+                    ceilings[name].append(1 / run_round(servers, operation, CLIENTS).server)
+            for metric, unit, samples in (
+                ("CPU per call, one client", "µs", costs),
+                (f"calls per server CPU second, {CLIENTS} clients", "1/s", ceilings),
+            ):
+                own = samples["HostAgent"]
+                others = {"redis": samples.get("redis", [])}
+                yield summarize("operations", f"{label}: {metric}", own, unit, others=others)

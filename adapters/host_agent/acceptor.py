@@ -92,7 +92,8 @@ class Connection(Channel):
     def finish(self, response: bytes) -> None:
         """Respond and release `executing`. Leave what the socket cannot take to a new thread."""
         self._sending.acquire()
-        self.waiting_since, rest = None, memoryview(response)
+        self.waiting_since = None
+        rest = memoryview(response)
         with suppress(OSError):
             rest = rest[self.sock.send(response) :]
         if rest:

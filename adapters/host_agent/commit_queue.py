@@ -15,9 +15,11 @@ WRITE_DELAY_SECONDS = 0.025
 """How long the writes for which nobody waits may share a commit. A kill loses these writes."""
 
 SLOW_SYNC_SECONDS = 0.005
+"""A sync is slow if it blocks the thread for longer than this."""
+
 SLOW_SYNCS = 3
-"""A disk counts as slow if each of its latest syncs has blocked the thread for this long. A single
-long sync may only mean that the thread had to wait for a processor.
+"""A disk counts as slow after this many slow syncs in a row. A single slow sync may only mean that
+the thread had to wait for a processor.
 """
 
 

@@ -219,7 +219,8 @@ class Connections:
         loop = event_loops.current_loop()
         state = self._of_thread
         if getattr(state, "loop", None) is not loop:
-            state.loop, state.turns = loop, event_loops.new_semaphore(MAX_CONNECTIONS)
+            state.turns = event_loops.new_semaphore(MAX_CONNECTIONS)
+            state.loop = loop
         turns: AbstractAsyncContextManager[None] = state.turns
         return turns
 

@@ -49,7 +49,8 @@ class Lifetime:
         self._inheritance = Fingerprint.parse(launch.fingerprint).inheritance
         self._limits = own_limits()
         self._is_in_systemd_service = is_in_systemd_service()
-        self._needed_at = self._started_at = monotonic()
+        self._started_at = monotonic()
+        self._needed_at = self._started_at
         self._ending_since: float | None = None
         self.is_terminated = False
         """Whether a signal has asked the agent to exit."""

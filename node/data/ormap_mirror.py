@@ -62,11 +62,13 @@ class ORMapMirror:
         try:
             if changed_keys is None:
                 updates = self._read_parts(list(self.store.keys(self._section)))
-                self._base, self._log = _apply({}, updates), []
+                self._base = _apply({}, updates)
+                self._log = []
             else:
                 self._log.extend(self._read_parts(changed_keys))
                 if len(self._log) > len(self._base):
-                    self._base, self._log = _apply(self._base, self._log), []
+                    self._base = _apply(self._base, self._log)
+                    self._log = []
         except BaseException:
             self._changed_keys = None
             raise

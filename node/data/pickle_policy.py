@@ -10,8 +10,10 @@ from __future__ import annotations
 from typing import Any
 
 CACHELIB = "cachelib"
+"""The name prefix of the maps of the cachelib backend."""
+
 DJANGO = "django cache"
-"""The name prefixes of the cache backends' maps."""
+"""The name prefix of the maps of the Django cache backend."""
 
 
 def is_unpickled(name: str, value: Any) -> bool:

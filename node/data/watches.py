@@ -90,7 +90,8 @@ class Watchers:
         """Notify `watcher` of changes until it is closed or garbage-collected."""
         if len(self._by_name) + len(self._by_prefix) > self._prune_threshold:
             self._prune()
-        watcher._registry, self._store = self, watcher._store
+        watcher._registry = self
+        self._store = watcher._store
         self._index_for(watcher).setdefault(watcher.prefix, WeakSet()).add(watcher)
         if not watcher._is_exact and len(watcher.prefix) not in self._prefix_lengths:
             self._prefix_lengths = sorted([*self._prefix_lengths, len(watcher.prefix)])
@@ -262,7 +263,8 @@ class Watcher(Reader[Change]):
 
     def _advance_position(self) -> None:
         if not self._pending and not self._missed:
-            self._delivered, self._had_hidden_names = self._store.context.copy(), False
+            self._delivered = self._store.context.copy()
+            self._had_hidden_names = False
         if self._store.hidden.names:
             self._had_hidden_names = True
 

@@ -131,7 +131,8 @@ class FaultInjector:
             await self._ended.wait()
 
     async def _apply(self, fault: Fault) -> None:
-        name, *rest = words = fault.target.split()
+        words = fault.target.split()
+        name, *rest = words
         if rest[-1:] == ["leader"]:
             name = next(filter(self._is_leader, self._cluster.running), name)
         if fault.kind == "partition":
@@ -220,9 +221,9 @@ class FaultInjector:
                 has_crashed = True
 
         if fault.target.endswith("writing"):
-            # The crash must precede the next step of any task, or the driver could send the write.
             run = self._run
             scope = trio.CancelScope()
+            # The crash must precede the next step of any task, or the driver could send the write.
             steps = crash, scope.cancel
             run.history.on_next_write[name] = lambda: run.after_step.extend(steps)
             with scope:

@@ -211,23 +211,9 @@ class History(Trace):
 
     def _on_write(self, process: Process, notify: Callable[[], None]) -> None:
         store = process.peer.store
-        log = store.log.get(store.replica, {})
         first = process.recorded + 1
         process.recorded = store.last_counter
-        # One operation can change many keys, such as all parts of a counter.
-        operations: dict[tuple[Place, bool], dict[bytes, Dot]] = {}
-        removals = {place.names: place for place in process.removals}
-        if self.process_of(store):
-            for counter in range(first, process.recorded + 1):
-                key = log.get(counter)
-                if key is not None and not key.startswith(INTERNAL_KEY_PREFIX):
-                    place = _place_of(key)
-                    enclosing = [
-                        removals[path] for path in prefixes(place.names) if path in removals
-                    ]
-                    is_whole = bool(enclosing) and not store.is_visible(key)
-                    operation = enclosing[0] if is_whole else place, is_whole
-                    operations.setdefault(operation, {})[key] = store.replica, counter
+        operations = self._group_by_operation(process, first)
         # In a batch, a write to a place that is also removed must have followed the removal.
         for place, is_whole in sorted(operations, key=itemgetter(1), reverse=True):
             dots = operations[place, is_whole]
@@ -236,6 +222,30 @@ class History(Trace):
                 self._add(write)
         process.replaced = {}
         notify()
+
+    def _group_by_operation(
+        self, process: Process, first: int
+    ) -> dict[tuple[Place, bool], dict[bytes, Dot]]:
+        """Return the keys and dots of the updates of `process`, from the counter `first` on.
+
+        One operation can change many keys, such as all parts of a counter. An operation is
+        identified by its place, and by whether it removes that place as a whole.
+        """
+        store = process.peer.store
+        if not self.process_of(store):
+            return {}
+        log = store.log.get(store.replica, {})
+        operations: dict[tuple[Place, bool], dict[bytes, Dot]] = {}
+        removals = {place.names: place for place in process.removals}
+        for counter in range(first, process.recorded + 1):
+            key = log.get(counter)
+            if key is not None and not key.startswith(INTERNAL_KEY_PREFIX):
+                place = _place_of(key)
+                enclosing = [removals[path] for path in prefixes(place.names) if path in removals]
+                is_whole = bool(enclosing) and not store.is_visible(key)
+                operation = enclosing[0] if is_whole else place, is_whole
+                operations.setdefault(operation, {})[key] = store.replica, counter
+        return operations
 
     def _to_write(
         self, process: Process, place: Place, dots: dict[bytes, Dot], *, is_whole: bool
@@ -540,7 +550,8 @@ def _ttl(payload: Payload, peer: Peer) -> float:
 
 
 def _place_of(key: bytes) -> Place:
-    *_, last = steps = list(walk(key, TYPES))
+    steps = list(walk(key, TYPES))
+    last = steps[-1]
     names = tuple(decode_key(step.name) for step in steps)
     kind = last.kind.NAME
     if kind == "map":

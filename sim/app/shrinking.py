@@ -46,7 +46,9 @@ def shrink(original: Attempt, execute: Callable[[Supervisor], Attempt]) -> tuple
         execute: Executes the test again.
     """
     assert original.run is not None
-    seed, faults, places = original.run.seed, original.run.faults, _places(original.error)
+    seed = original.run.seed
+    faults = original.run.faults
+    places = _places(original.error)
     deadline = perf_counter() + BUDGET_SECONDS
     best = original
     results: dict[tuple[Fault, ...], bool] = {}
@@ -126,14 +128,15 @@ def _count(faults: Sequence[Fault]) -> str:
 def _places(error: BaseException | None) -> set[object]:
     """Return the type and the application's call stack of each exception in `error`."""
     places: set[object] = set()
-    if error is not None:
-        for leaf in leaf_exceptions(error):
-            stack = [
-                (frame.f_code.co_filename, line)
-                for frame, line in walk_tb(leaf.__traceback__)
-                if frame.f_globals.get("__name__", "").partition(".")[0] not in LIBRARIES
-            ]
-            places.add((type(leaf).__qualname__, *stack))
+    if error is None:
+        return places
+    for leaf in leaf_exceptions(error):
+        stack = [
+            (frame.f_code.co_filename, line)
+            for frame, line in walk_tb(leaf.__traceback__)
+            if frame.f_globals.get("__name__", "").partition(".")[0] not in LIBRARIES
+        ]
+        places.add((type(leaf).__qualname__, *stack))
     return places
 
 

@@ -15,8 +15,9 @@ WALL_CLOCK_START_NS = 1_893_456_000 * SECOND
 
 BILLION = 1_000_000_000
 MIN_DRIFT = -0.9
+"""The slowest clock runs at a tenth of the correct rate. A drift of -1 would stop the clock."""
 MAX_DRIFT = 9.0
-"""A clock runs at 0.1 to 10 times the correct rate. A drift of -1 would stop the clock."""
+"""The fastest clock runs at ten times the correct rate."""
 
 
 class Clocks:

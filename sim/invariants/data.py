@@ -509,19 +509,20 @@ class DataChecker:
         # For each member name, `seen` is the context that `peer` believes the member to have. A
         # claim is an entry of the member table, and its epoch identifies one start of the member.
         acknowledged = peer.components.replication.progress.by_name
-        if acknowledged:
-            for other in hosts:
-                claim = peer.components.membership.get(other.member)
-                if other.member not in acknowledged or claim is None or other.peer is None:
-                    continue
-                current = other.peer.components.membership.me
-                # An acknowledgement says nothing about a later process of the same member.
-                if (claim.epoch, claim.key) == (current.epoch, current.key):
-                    self._report.checked(Rule.NO_FALSE_ACK)
-                    spans = acknowledged[other.member].seen.beyond(other.peer.store.context)
-                    if missing := self.describe_spans(spans):
-                        detail = f"{other.name} is missing {missing}, counted as acknowledged"
-                        self._report(Rule.NO_FALSE_ACK, host.name, now, detail)
+        if not acknowledged:
+            return
+        for other in hosts:
+            claim = peer.components.membership.get(other.member)
+            if other.member not in acknowledged or claim is None or other.peer is None:
+                continue
+            current = other.peer.components.membership.me
+            # An acknowledgement says nothing about a later process of the same member.
+            if (claim.epoch, claim.key) == (current.epoch, current.key):
+                self._report.checked(Rule.NO_FALSE_ACK)
+                spans = acknowledged[other.member].seen.beyond(other.peer.store.context)
+                if missing := self.describe_spans(spans):
+                    detail = f"{other.name} is missing {missing}, counted as acknowledged"
+                    self._report(Rule.NO_FALSE_ACK, host.name, now, detail)
 
     # Formatting of violation details.
 

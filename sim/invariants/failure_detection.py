@@ -218,8 +218,8 @@ class SuspicionsChecker:
 
         Also report a failure declared so late that the process must have been paused.
         """
-        # A `Case` is the record of one suspicion. The latest comes first.
         timing = peer.components.timing
+        # A `Case` is the record of one suspicion. The latest comes first.
         cases = peer.suspicions(claim.name)
         if timing.verdicts < 2 or not cases or cases[0].outcome != "failed":
             # If a single failure declaration suffices, any accuser is believed immediately.

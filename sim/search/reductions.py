@@ -117,13 +117,14 @@ def simpler_values(plan: Plan) -> Iterator[Plan]:
                 yield from _with_step(plan, position, replace(step, arguments=arguments))
     for field in fields(Faults):
         current = getattr(plan.faults, field.name)
-        if current != getattr(Faults(), field.name):
-            for value in _smaller(current):
-                try:
-                    faults = replace(plan.faults, **{field.name: value})
-                except SimError:
-                    continue
-                yield from _variant(plan, faults=faults)
+        if current == getattr(Faults(), field.name):
+            continue
+        for value in _smaller(current):
+            try:
+                faults = replace(plan.faults, **{field.name: value})
+            except SimError:
+                continue
+            yield from _variant(plan, faults=faults)
     yield from _lower_numbers(plan)
 
 

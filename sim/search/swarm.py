@@ -78,10 +78,11 @@ WRITE_RATE_RANGE = (0.5, 8.0)
 DETECTOR_OVERRIDE_PROBABILITY = 0.15
 """Probability that each constant of failure detection is changed, in plans that change any."""
 
+# These are the upper bounds of the strata, for a draw from 0 to 1. Higher draws select a random
+# sample of the fault classes.
 NO_FAULTS_BELOW = 0.1
 ONE_CLASS_BELOW = 0.25
 ALL_CLASSES_BELOW = 0.4
-"""The upper bounds of the strata, for a draw from 0 to 1. Higher draws select a random sample."""
 
 RARE_CLASS_PROBABILITY = 0.05
 
