@@ -138,7 +138,10 @@ def _require_ready(agent: Client, key: str, timeout: float) -> None:
     deadline = time.monotonic() + timeout
     while reason := unready_reason(agent):
         if time.monotonic() >= deadline:
-            what = f"cannot claim {key!r}, because the agent is not ready after {timeout:g} s"
+            what = (
+                f"cannot tell whether the agent owns {key!r},"
+                f" because the agent is not ready after {timeout:g} s"
+            )
             raise NodeError(what, why=reason)
         time.sleep(POLL_INTERVAL_SECONDS)
 

@@ -144,7 +144,7 @@ def format_stream_item(event: dict[str, Any]) -> str:
     """Format a stream item as one line of text."""
     match event["kind"]:
         case "member":
-            rival = f", rival at {event['rival']}" if "rival" in event else ""
+            rival = f", conflicting process at {event['rival']}" if "rival" in event else ""
             member = event["member"]
             return f"{event['event']} {member['name']} {member['address']}{rival}"
         case "event":
