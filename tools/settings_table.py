@@ -15,8 +15,8 @@ from coterie.node.configuration.settings import OPTIONS, Option, Settings, Synta
 PAGE = Path(__file__).parent.parent / "docs" / "reference" / "settings.md"
 
 HEADER = """\
-| Setting | Type | Default | Variable | Flag | Meaning |
-| --- | --- | --- | --- | --- | --- |
+| Setting | Type | Default | Meaning |
+| --- | --- | --- | --- |
 """
 
 TOML_TYPES = {
@@ -71,30 +71,33 @@ def format_default(setting: Field[Any]) -> str:
 def format_row(setting: Field[Any], docstring: str) -> str:
     """Return the table row of `setting`."""
     option = OPTIONS[setting.name]
-    variable = f"COTERIE_{setting.name.upper()}"
-    flag = option.flag or f"--{setting.name.replace('_', '-')}"
-    if option.syntax is Syntax.SECRET:
-        flag += "-file"
     default = format_default(setting)
     bare_default = default.strip('`"')
     cells = [
         f"`{setting.name}`",
         "seconds" if "timedelta" in str(setting.type) else format_type(str(setting.type)),
         default,
-        f"`{variable}`" if option.has_variable else "",
-        f"`{flag}`" if option.has_flag else "",
         format_meaning(option, docstring).removesuffix(f" (default: {bare_default})"),
     ]
     return f"| {' | '.join(cells)} |\n"
 
 
+def format_sources() -> str:
+    """Return the paragraph that says which settings have a variable or a flag."""
+    *others, last = [f"`{name}`" for name, option in OPTIONS.items() if not option.has_variable]
+    return (
+        "Each setting has a variable with its name, such as `COTERIE_DATA_DIR`,"
+        f" except {', '.join(others)} and {last}. Most settings also have a [flag](cli.md#agent)."
+    )
+
+
 def updated_page() -> str:
-    """Return the text of the page, with its table replaced by a current one."""
+    """Return the text of the page, with a current table and a current paragraph below it."""
     docstrings = read_docstrings()
     rows = "".join(format_row(setting, docstrings[setting.name]) for setting in fields(Settings))
     before, rest = PAGE.read_text("utf-8").split(HEADER)
-    after = rest.partition("\n\n")[2]
-    return f"{before}{HEADER}{rows}\n{after}"
+    _old_rows, _old_sources, after = rest.split("\n\n", 2)
+    return f"{before}{HEADER}{rows}\n{format_sources()}\n\n{after}"
 
 
 if __name__ == "__main__":
