@@ -14,6 +14,7 @@ from coterie.node.configuration.loading import ENVIRONMENT
 from coterie.node.configuration.settings import OPTIONS, Syntax
 from coterie.node.storage.disk import Disk
 from tests.agent.access.certificates import make_ca, make_cert
+from tests.manual import blocks
 
 
 @pytest.fixture(autouse=True)
@@ -42,6 +43,17 @@ def test_show_prints_each_setting_with_its_source(
     assert shown["http"] == {"value": "127.0.0.1:7848", "from": "default"}
     assert main(["config", "show", *flags]) == 0
     assert settings.with_name("secret").read_text() not in capsys.readouterr().out
+
+
+def test_sample_in_the_guide_passes_the_check(settings, tmp_path, capsys):
+    (sample,) = (text for where, text in blocks("toml") if "guide/agents.md" in where)
+    (tmp_path / "log" / "coterie").mkdir(parents=True)
+    settings.write_text(sample.replace('"/var/', f'"{tmp_path}/'))
+    assert main(["config", "check", "--config", str(settings)]) == 0
+    assert capsys.readouterr() == ("the settings are valid\n", "")
+    config = Config.load(settings, {})
+    assert config.tags == {"role": "web", "zone": "eu-1"}
+    assert list(config.services) == ["orders"]
 
 
 SAMPLE_VALUES = {
