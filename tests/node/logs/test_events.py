@@ -24,13 +24,13 @@ LEVELS = {"info", "warning", "error", "exception", "critical", "log"}
 
 @pytest.fixture(scope="module")
 def calls():
-    """Return every call in the code that an agent runs, with its location."""
+    """Return every call in the code that an agent or its workers run, with its location."""
     packages = "node", "agent", "cli", "adapters/host_agent"
     paths = [path for name in packages for path in (ROOT / name).rglob("*.py")]
     return [
         (f"{path.relative_to(ROOT)}:{node.lineno}", node)
         for path in sorted(paths)
-        if "threaded" not in path.parts
+        if "threaded" not in path.parts or path.name == "framework_versions.py"
         for node in ast.walk(ast.parse(path.read_text("utf-8")))
         if isinstance(node, ast.Call)
     ]

@@ -141,6 +141,7 @@ def result_of(process):
     output, errors = process.communicate(timeout=120)
     assert process.returncode == 0, errors
     assert "Traceback" not in errors
+    assert "cannot recognize" not in errors
     return json.loads(output)
 
 
