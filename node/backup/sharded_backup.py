@@ -195,7 +195,7 @@ class SnapshotReader:
             self._started[number] = snapshots[number]
             self._progressed_at = trio.current_time()
         # Give up on an unresponsive member for all shards, or on a replica that it no longer has.
-        is_unresponsive = advanced is None
-        for number in self._sources if is_unresponsive else {first}.difference(advanced):
+        given_up = set(self._sources) if advanced is None else {first}.difference(advanced)
+        for number in given_up:
             sources = self._sources[number]
             self._sources[number] = [source for source in sources if source.name != name]

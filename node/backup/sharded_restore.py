@@ -119,9 +119,11 @@ class ShardRestore:
         return self._options.only is None or key[:MAP_PREFIX_BYTES] in self._names
 
     def _untrusted_keys(self, state: Fragment) -> set[bytes]:
+        if self._is_trusted:
+            return set()
         return {
             key
-            for key, entry in (() if self._is_trusted else state.entries.items())
+            for key, entry in state.entries.items()
             if self._is_selected(key)
             and any(self._may_be_unpickled(key, payload) for *_, payload in entry)
         }

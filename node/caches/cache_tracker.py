@@ -118,6 +118,7 @@ class CacheTracker:
             return cache
         prefix = map_prefix(name) if is_sharded else section(b"", name, LWWMap)
         cache = CacheUsage(name, prefix, is_sharded=is_sharded)
+        # A single statement keeps an interrupt from leaving the cache in only one index.
         self._caches[name, is_sharded] = self._by_prefix[prefix] = cache
         if is_sharded:
             self._shards.track(prefix, self._on_sharded_change)
@@ -156,7 +157,8 @@ class CacheTracker:
             report_reads: Passes the latest reads of the copy to `record_reads`.
         """
         self._store.track(prefixes, self._on_change)
-        self._on_followed_change, self.collect_reads = on_change, report_reads
+        self._on_followed_change = on_change
+        self.collect_reads = report_reads
 
     def _on_change(self, key: bytes) -> None:
         self._on_followed_change(key)
@@ -207,7 +209,8 @@ class CacheTracker:
             case [int(max_entries), int(max_bytes)] if isinstance(key, str):
                 cache = self.open(key[2:], is_sharded=key[0] == "1")
                 if not cache.is_sharded:
-                    cache.max_entries, cache.max_bytes = max_entries or None, max_bytes or None
+                    cache.max_entries = max_entries or None
+                    cache.max_bytes = max_bytes or None
                 self._wake(cache)
 
     def _protection_of(self, cache: CacheUsage) -> Protection:
@@ -333,7 +336,8 @@ class CacheTracker:
             while True:
                 await self._changed.wait()
                 await trio.sleep(EVICTION_INTERVAL_SECONDS)
-                self._changed, self._is_awake = trio.Event(), False
+                self._changed = trio.Event()
+                self._is_awake = False
                 if (limits := self._store.limits) is not None:
                     await self._evict_share(self.free, self._node.apply(limits.excess))
                 for cache in list(self._caches.values()):
@@ -396,7 +400,9 @@ class ReadReports:
             await self._has_keys.wait()
             keys = sorted(self._keys)
             size = self._bytes
-            self._keys, self._bytes, self._has_keys = set(), 0, trio.Event()
+            self._has_keys = trio.Event()
+            self._keys = set()
+            self._bytes = 0
             names = self._node.started_peer().roster.running()
             if not names:
                 await trio.sleep(REPORT_TIMEOUT_SECONDS)

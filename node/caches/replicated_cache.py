@@ -38,6 +38,8 @@ MAX_EVICTIONS = 50
 """Maximum number of entries that one insertion evicts. This takes a few milliseconds."""
 
 DEFAULT_CULL = 3
+"""By default, a full cache evicts a third of its entries, as Django's caches do."""
+
 MAX_DEFAULT_EVICTIONS = 10
 """A lower maximum for the default of `cull`. Losing a third of a small cache would cost hits."""
 

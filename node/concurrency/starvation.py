@@ -115,8 +115,9 @@ class StarvationGuard:
         self._work_seconds = 0.0
         """How long the thread has had work in this window, up to `due_at`."""
         self._process_cpu = 0.0
+        """The CPU time of the process at the start of the window."""
         self._thread_cpu = 0.0
-        """The CPU clocks at the start of the window."""
+        """The CPU time of the thread at the start of the window."""
 
     def open(self) -> None:
         """Start measuring the calling thread, which has work."""
@@ -157,7 +158,8 @@ class StarvationGuard:
     def _start_window(self, now: float) -> None:
         self._window_start = now
         self._work_seconds = 0.0
-        self._process_cpu, self._thread_cpu = time.process_time(), time.thread_time()
+        self._process_cpu = time.process_time()
+        self._thread_cpu = time.thread_time()
 
     def _end_window(self, now: float) -> None:
         elapsed = now - self._window_start
@@ -200,7 +202,8 @@ class Watchdog:
         now = monotonic()
         cpu = time.process_time()
         is_busy = cpu - self._process_cpu > MIN_COMPETING_CPU_SHARE * (now - self._checked_at)
-        self._checked_at, self._process_cpu = now, cpu
+        self._checked_at = now
+        self._process_cpu = cpu
         self.next_check_at = now + WINDOW_SECONDS
         if not guard.is_open:
             return

@@ -92,7 +92,9 @@ class CallerCommits:
             self._has_been_ready = peer.readiness.ready and not peer.lacks_initial_data
         if not self._has_been_ready or not self._is_alone():
             return None
-        self._thread, self._need, version = get_ident(), Need.WRITE, peer.store.version
+        version = peer.store.version
+        self._need = Need.WRITE
+        self._thread = get_ident()
         try:
             result = self._driver.flushes.call_without_flush(function)
         finally:

@@ -77,8 +77,9 @@ class Turns:
         """When the driver last finished reading the socket."""
         self._cpu_ns_at_drain = 0
         self._step_began_at = 0
+        """When the last turn in which the peer was busy ended."""
         self._cpu_ns_before_step = 0
-        """The clock and the CPU time at the end of the last turn in which the peer was busy."""
+        """The CPU time of the process at `_step_began_at`."""
         self._extension_ns = 0
         """By how much the current turn may be extended. It is 0 except after a long step."""
 
@@ -101,7 +102,8 @@ class Turns:
         if self._extension_ns and self._peer.phase != "left":
             self._extend_turn(self._extension_ns / NS)
         if pacer.busy_slices:
-            self._step_began_at, self._cpu_ns_before_step = clock(), process_time_ns()
+            self._step_began_at = clock()
+            self._cpu_ns_before_step = process_time_ns()
 
     def _run_postponed_slices(self, *, merges: bool = False) -> None:
         """Run the remaining slices that the pacer has granted, before the application continues.

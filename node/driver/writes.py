@@ -111,6 +111,7 @@ class FlushSchedule:
 
     def request(self) -> None:
         """Request a wakeup for any other change to the peer. Safe in any thread."""
+        # A single statement keeps an interrupt from leaving a request that causes no wakeup.
         self._is_requested = self._lock.has_pending_changes = True
 
     def on_changes(self) -> None:

@@ -14,9 +14,9 @@ ERASURE_TOPIC = "coterie.erased"
 DIRECT_ERASURE_TOPIC = "coterie.erased-direct"
 """The topic of the same query for a single member, whose response may then be large."""
 
+# These two limits keep the response to an `ERASURE_TOPIC` query within 800 bytes.
 MAX_REPORTED_MEMBERS = 3
 MAX_REPORTED_DIRECTORIES = 32
-"""These limits keep the response to an `ERASURE_TOPIC` query within 800 bytes."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -145,4 +145,7 @@ class Resources:
         for resource in (self.disk, self.socket, self.fork_directories, self.group):
             if resource is not None:
                 resource.close()
-        self.disk = self.socket = self.fork_directories = self.group = None
+        self.disk = None
+        self.socket = None
+        self.fork_directories = None
+        self.group = None

@@ -21,7 +21,8 @@ class StartState:
     """Whether this is a forked child that becomes a new member, and has not called `start` yet."""
 
     def on_start(self) -> None:
-        self.is_rejoining = self.is_stop_requested = False
+        self.is_rejoining = False
+        self.is_stop_requested = False
 
     def on_stop(self) -> None:
         self.is_stop_requested = True
@@ -32,9 +33,13 @@ class StartState:
 
     def defer_in_pool_worker(self) -> None:
         """Defer the start in a worker that repeats the import that started its parent's node."""
-        self.is_deferred = self.is_inherited = self.is_imported = True
+        self.is_deferred = True
+        self.is_inherited = True
+        self.is_imported = True
 
     def on_fork(self, *, is_inherited: bool, rejoins: bool) -> None:
         """Replace the parent's state in a forked child. A request to stop remains in force."""
-        self.is_inherited, self.is_imported = is_inherited, False
-        self.is_deferred = self.is_rejoining = rejoins
+        self.is_inherited = is_inherited
+        self.is_imported = False
+        self.is_deferred = rejoins
+        self.is_rejoining = rejoins

@@ -196,7 +196,8 @@ class Starter:
     def _forget_parent_role(self) -> None:
         """Drop what applies only to the parent. Only a server's worker keeps `worker_setup`."""
         is_worker = self._is_in_fork_server or process_family.current_role() is Role.SERVER_WORKER
-        self._is_in_fork_server = self._started_as_worker_user = False
+        self._is_in_fork_server = False
+        self._started_as_worker_user = False
         if not is_worker:
             self.worker_setup = WorkerSetup()
 
