@@ -25,16 +25,24 @@ computes a `Change` without modifying anything, records the change as pending, a
 it. Every step is idempotent. After an exception all steps are repeated, and if the retry is
 interrupted too, the next change completes the pending change first.
 
-**Fields.** The literature calls this a causal δ-CRDT: a dot store with a causal context.
+**Reading order.** This module has three classes:
+
+* `Kernel` holds the tables, makes local updates, and applies each change. A join starts at
+  `Kernel.join`.
+* `Change` describes one atomic update of the tables.
+* `Draft` computes the change of a join. `Draft.join_leaf` applies the three rules above to one key,
+  by calling `join_entries` in `fragment.py`.
+
+A standalone value uses these classes as they are. A store extends each of them, because it must
+also log, send and save its changes (see `store/tracking_kernel.py`).
+
+**Terms.** The literature calls a kernel a causal δ-CRDT: a dot store with a causal context.
 
 * `entries` is the dot store, and `context` is the causal context that all keys share.
 * `extra_contexts` has the contexts of the keys that are ahead of `context`. A fragment carries such
   a context as `KeyContext.beyond`, and the sender's `context` as `known`.
 * The dots that enter the receiver's context together with a leaf are the dots of its live writes,
   and the dead dots in `KeyContext.covered`.
-
-The subclass `Store` fills in the empty methods, and its node installs the callbacks that `__init__`
-sets to defaults.
 
 References: Almeida, Shoker, Baquero (2018), causal δ-CRDTs; Bieniusa et al. (2012), optimized
 OR-sets.
@@ -43,7 +51,9 @@ OR-sets.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple, Self
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import ClassVar, NamedTuple
 
 from .clock import HybridClock
 from .context import NO_BASELINE, CausalContext, Dot, Span
@@ -71,25 +81,13 @@ from .key_index import KeyIndex
 from .keys import after_prefix
 from .lanes import LaneWriter
 from .paths import walk
-from .range_sync import RangeSyncProgress
 from .schema import Kind
 
 MAX_FAST_PATH_COUNTER = 2**62
 """Below this counter, which no replica reaches in practice, writes skip the overflow check."""
 
-SingleWrite = tuple[bytes, Entry, int, BaseContext]
-"""A pending local write on a store's fast path: (key, new live writes, counter, base context)."""
-
-
-_MAX_CACHED_EXTENSIONS = 8
-
-
-class Extension(NamedTuple):
-    """The arguments and the result of `Kernel._extended`."""
-
-    extra: CausalContext | None
-    known: CausalContext
-    merged: CausalContext | None
+MAX_CACHED_EXTENSIONS = 8
+"""Maximum number of results of `Draft._extend` that one join remembers."""
 
 
 def check_replica(name: object) -> str:
@@ -105,56 +103,86 @@ def _ignore_name(_name: str) -> None:
     pass
 
 
+class Origin(Enum):
+    """The cause of a `Change`."""
+
+    LOCAL = auto()
+    """New updates of the local replica."""
+    JOIN = auto()
+    """State that comes from another replica or from the disk, such as leaves or a baseline."""
+    ROLLBACK = auto()
+    """The undoing of local updates that no other replica has seen."""
+
+
+@dataclass(slots=True, eq=False)
 class Change:
     """A planned update to the tables of a kernel, which is applied atomically."""
 
-    is_local = False
-    """Whether this change consists of new local updates, as opposed to a join or a rollback."""
-    first_counter = 0
-    """The counter of the first local update. The leaves get consecutive dots, then the removals."""
-    is_batch = False
-    base: BaseContext | None = None
-    """The base context that the next local update can reuse. None after a join."""
-    extensions: tuple[Extension, ...] = ()
-    """The latest results of `Kernel._extended` during a join, newest first."""
-    batches: Sequence[Span] = ()
-    """Store only: the batches that this change adds."""
-    range_sync: RangeSyncProgress | None = None
-    """Store only: the progress of the range sync after this change."""
-    truncated: CausalContext | None = None
-    """Store only: dots that enter the context without log entries."""
+    origin: Origin
+    context: CausalContext
+    """The kernel's causal context after the change.
 
-    def __init__(self, context: CausalContext, last_counter: int | None = None) -> None:
-        self.context = context
-        """The causal context after the change."""
-        self.last_counter = last_counter
-        """The local replica's counter after the change, or None if `context` is up to date."""
-        self.leaves: dict[bytes, Entry] = {}
-        self.extra_contexts: dict[bytes, CausalContext] = {}
-        self.removed_keys: list[bytes] = []
-        """The keys that have no live writes after the change."""
-        self.removals: dict[bytes, Entry] = {}
-        """Store only: the removals to retain next to the live writes."""
-        self.new_dots: dict[bytes, Sequence[Span]] = {}
-        """Store only: the changed keys, each with its new dots."""
+    A join works on a copy of the context. The other changes usually move only the local replica's
+    counter, so they avoid the copy: they refer to the kernel's own context, and `last_counter` has
+    the counter to store in that context.
+    """
+    leaves: dict[bytes, Entry] = field(default_factory=dict)
+    """The new live writes by key. No entry is empty."""
+    removed_keys: list[bytes] = field(default_factory=list)
+    """The keys that have no live writes after the change."""
+    extra_contexts: dict[bytes, CausalContext] = field(default_factory=dict)
+    """The new extra contexts by key."""
+    last_counter: int = 0
+    """The local replica's counter in the version vector after the change. A join ignores it."""
+
+    # These fields describe the updates of a `LOCAL` change.
+    first_counter: int = 0
+    """The counter of the first update. The leaves get consecutive dots, then the removed keys."""
+    is_batch: bool = False
+    """Whether other replicas must see the updates atomically."""
+    base: BaseContext | None = None
+    """The snapshot of the context that the next write may reuse, if there is such a snapshot."""
 
 
 class Kernel:
     """The state of one replica: leaves and their causal context."""
 
+    _change_type: ClassVar[type[Change]] = Change
+    """The class of this kernel's changes."""
+
     def __init__(self, replica: str, clock: HybridClock, schema: Kind) -> None:
         self.replica = check_replica(replica)
         self.clock = clock
         self.schema = schema
+
+        # The replicated state.
         self.context = CausalContext()
         self.entries: dict[bytes, Entry] = {}
         """No entry is empty. Each dot belongs to one key, and is in that key's `context_of`."""
         self.extra_contexts: dict[bytes, CausalContext] = {}
         """The dots seen only for one key. Keys share these objects, so they are never mutated."""
+
+        # The indexes of `entries`.
         self.expiries = ExpiryIndex(self.entries, clock, self._on_expiry_change)
         self.key_index = KeyIndex(
             self.is_visible, self.entries.keys, self._path_steps, self.expiries
         )
+
+        # The bookkeeping of changes.
+        self._pending_change: Change | None = None
+        """The change that is being applied, which may be only partly done."""
+        self.last_counter = 0
+        """The local replica's counter in the version vector of `context`, as of the last change."""
+        self._base_context: BaseContext | None = None
+        """A snapshot of the context that consecutive local writes share, until the next join or
+        rollback. While a snapshot exists, `last_counter + 1` is the counter of the next free dot.
+        """
+        self.join_count = 0
+        """Increases with every join. The leaves of other replicas can grow only through a join."""
+        self._joins_since_prune = 0
+
+        # What the data types ask about their cluster. The kernel itself never reads these fields.
+        # The defaults are the answers for a standalone value, and a node replaces them.
         self.replica_of: Callable[[str], str] = lambda name: name
         """Resolves a name to a replica. In a cluster, applications refer to members by name."""
         self.last_replica_of: Callable[[str], str] = lambda name: name
@@ -171,31 +199,26 @@ class Kernel:
         """Hides the writes of a name in `timed_names` from readers if its deadline has passed."""
         self.before_write: Callable[[str], None] = _ignore_name
         """Called before the application updates a name in `timed_names`."""
-        self.join_count = 0
-        """Increases with every join. The leaves of other replicas can grow only through a join."""
-        self._joins_since_prune = 0
-        self._base_context: BaseContext | None = None
-        """A snapshot of the context since the last join. None disables the fast path of `write`."""
-        self.last_counter = 0
-        """The local replica's latest counter. Valid only while `_base_context` is set."""
-        self._pending_change: Change | SingleWrite | None = None
-        """The change that is being applied, which may be only partly done."""
-        self._plan: Change
-        """Draft only: the change that the join has computed so far."""
 
     # Local updates.
 
     def write(self, key: bytes, payload: Payload, stamp: int = 0) -> LocalUpdate:
-        """Write `payload` under a new dot, replacing all live writes of `key`."""
+        """Write `payload` under a new dot, replacing all live writes of `key`.
+
+        This is the fast path, which builds no `Change`. It requires a snapshot of the context that
+        covers everything this replica has seen of `key`, and tables that no change has left partly
+        updated.
+        """
         base = self._base_context
         if base is None or self._pending_change is not None or key in self.extra_contexts:
             return self._write_slowly(key, payload, stamp)
         counter = self.last_counter + 1
         entry = ((stamp, self.replica, counter, payload),)
         try:
-            # An exception at any line leaves a consistent state, because a dot without a write is
-            # equivalent to a removal of nothing.
-            self.context._vector[self.replica] = self.last_counter = counter
+            # In this order, an exception at any line leaves a consistent state: no dot is used
+            # twice, and a dot without a write is equivalent to a removal of nothing.
+            self.last_counter = counter
+            self.context._vector[self.replica] = counter
             self.entries[key] = entry
             if (changed_keys := self.key_index.changed_keys) is not None:
                 changed_keys[key] = None
@@ -210,8 +233,10 @@ class Kernel:
         self.complete_pending_change()
         replaced = self.entries.get(key, ())
         base = self._base_context or BaseContext(self.replica, self.context.without_baseline())
-        change, _ = self._reserve_dots(1, base)
+        change = self._change_type(Origin.LOCAL, self.context)
+        self._reserve_dots(change, 1, base)
         if extra := self.extra_context_of(key):
+            # The write also replaces the writes that this replica has seen only for this key.
             base = BaseContext(self.replica, union(base.context, extra))
         entry = ((stamp, self.replica, change.first_counter, payload),)
         change.leaves[key] = entry
@@ -243,33 +268,38 @@ class Kernel:
         self.check_writes(writes)
         self.complete_pending_change()
         replica = self.replica
-        change, known = self._reserve_dots(len(writes) + len(removals), self._base_context)
+        change = self._change_type(Origin.LOCAL, self.context)
+        change.is_batch = as_batch
+        known = self._reserve_dots(change, len(writes) + len(removals), self._base_context)
+
         written = change.leaves
         for counter, (key, payload, stamp) in enumerate(writes, change.first_counter):
-            written[key] = ((stamp, replica, counter, payload),)
-        if concurrent:
-            for key in written:
-                written[key] = tuple(sorted(written[key] + self.entries.get(key, ()), reverse=True))
+            entry: Entry = ((stamp, replica, counter, payload),)
+            if concurrent:
+                entry = tuple(sorted(entry + self.entries.get(key, ()), reverse=True))
+            written[key] = entry
+        # A removal leaves no write, so the fragment names its dot as a covered dot of the key.
+        removed: dict[bytes, KeyContext] = {}
+        for counter, key in enumerate(removals, change.first_counter + len(writes)):
+            removed[key] = KeyContext(covered=((replica, counter, counter),))
+        change.removed_keys = list(removed)
+
         if known.baseline is not NO_BASELINE:
-            # The delta omits the baseline, so it must name the writes that it replaces.
+            # The fragment omits the baseline, so it must name the writes that it replaces.
             known = known.without_baseline()
             for key in (*written, *removals):
                 known.merge(dots(self.entries.get(key, ())))
-        removed: dict[bytes, KeyContext] = {}
-        for counter, key in enumerate(removals, change.first_counter + len(writes)):
-            removed[key] = KeyContext(((replica, counter, counter),))
-        change.removed_keys = list(removed)
-        change.is_batch = as_batch
         self._commit(change)
+
         fragment = Fragment(written, known, removed)
         if self.extra_contexts:
-            key_contexts = {
-                key: KeyContext(
-                    key_context.covered, self.extra_context_of(key).ahead_of(self.context)
-                )
-                for key, _, key_context in fragment.leaves()
-            }
-            fragment = join_fragments((fragment._replace(key_contexts=key_contexts),))
+            # The fragment must carry everything that this replica has seen of each key.
+            key_contexts: dict[bytes, KeyContext] = {}
+            for key, _, key_context in fragment.leaves():
+                beyond = self.extra_context_of(key).ahead_of(self.context)
+                key_contexts[key] = KeyContext(key_context.covered, beyond)
+            # Joining a single fragment brings that fragment into canonical form.
+            fragment = join_fragments([fragment._replace(key_contexts=key_contexts)])
         return fragment
 
     def plan_removal(self, keys: Iterable[bytes]) -> tuple[list[NewWrite], list[bytes]]:
@@ -285,41 +315,26 @@ class Kernel:
         return writes, removals
 
     def check_writes(self, writes: Sequence[NewWrite]) -> None:
-        """Raise if `writes` are not allowed. Only a store rejects writes."""
+        """Raise if `writes` are not allowed. A standalone value allows all writes."""
 
-    def _reserve_dots(self, count: int, base: BaseContext | None) -> tuple[Change, CausalContext]:
-        """Start a change of `count` local updates. Also return the context after the updates."""
+    def _reserve_dots(self, change: Change, count: int, base: BaseContext | None) -> CausalContext:
+        """Give the next `count` local dots to `change`, and return a copy of the resulting context.
+
+        `base` is the current snapshot of the context. The change keeps the snapshot only if the
+        next write may take the fast path, which increments `last_counter` without any check.
+        """
         known = self.context.copy()
-        first = known.advance(self.replica, count)
-        last = known._vector.get(self.replica, 0)
-        change = Change(self.context, last)
-        change.is_local = True
-        change.first_counter = first
-        if self.replica not in known._early and last < MAX_FAST_PATH_COUNTER:
-            change.base = base
-        else:
+        change.first_counter = known.advance(self.replica, count)
+        change.last_counter = known._vector.get(self.replica, 0)
+        has_gaps = self.replica in known._early
+        if has_gaps or change.last_counter >= MAX_FAST_PATH_COUNTER:
+            # The version vector cannot hold dots that follow a gap, so replace the whole context.
             change.context = known.copy()
-        return change, known
+        else:
+            change.base = base
+        return known
 
     # Atomic changes.
-
-    def complete_pending_change(self) -> None:
-        """Complete the pending change, if an exception interrupted it."""
-        pending = self._pending_change
-        if pending is not None:
-            change = pending if isinstance(pending, Change) else self._as_change(*pending)
-            self._apply(change)
-            self._pending_change = None
-            self._notify(change)
-
-    def _as_change(self, key: bytes, entry: Entry, counter: int, base: BaseContext) -> Change:
-        """Convert a pending `SingleWrite` to a `Change`."""
-        change = Change(self.context, counter)
-        change.is_local = True
-        change.base = base
-        change.leaves[key] = entry
-        change.new_dots[key] = ((self.replica, counter, counter),)
-        return change
 
     def _commit(self, change: Change) -> None:
         """Apply `change` atomically. It must have been computed from the current state."""
@@ -332,25 +347,36 @@ class Kernel:
             self.complete_pending_change()
             raise
 
+    def complete_pending_change(self) -> None:
+        """Complete the pending change, if an exception interrupted it."""
+        change = self._pending_change
+        if change is not None:
+            self._apply(change)
+            # Clear the change first, so that a listener that always raises cannot block all writes.
+            self._pending_change = None
+            self._notify(change)
+
     def _apply(self, change: Change) -> None:
         """Update the tables. Every step must be idempotent, because an exception repeats them."""
+        origin = change.origin
         vector = change.context._vector
         self.key_index.change(self.entries, change.leaves, change.removed_keys)
         self.extra_contexts.update(change.extra_contexts)
-        if change.last_counter:
-            vector[self.replica] = change.last_counter
-        elif change.last_counter == 0:
-            # A rollback has undone this replica's very first updates.
-            vector.pop(self.replica, None)
+        if origin is not Origin.JOIN:
+            if change.last_counter > 0:
+                vector[self.replica] = change.last_counter
+            else:
+                # A version vector stores no zeros. A rollback of the first updates ends up here.
+                vector.pop(self.replica, None)
         self.context = change.context
         self.expiries.update(change.leaves, change.removed_keys)
-        if not change.is_local:
+        if origin is not Origin.LOCAL:
             self.join_count += 1
         self.last_counter = vector.get(self.replica, 0)
         self._base_context = change.base
 
     def _notify(self, change: Change) -> None:
-        """Notify listeners that `change` has been applied. Only a store has listeners."""
+        """Notify listeners that `change` has been applied. A standalone value has no listeners."""
 
     # Joining fragments from other replicas.
 
@@ -358,140 +384,22 @@ class Kernel:
         """Join `fragment`, and return whether anything changed."""
         draft = self._draft()
         if not fragment.complete:
-            changed = draft._join_leaves(fragment)
+            changed = draft.join_partial_state(fragment)
         elif self.context or self.extra_contexts:
-            changed = draft._join_complete(fragment)
+            changed = draft.join_full_state(fragment)
         else:
-            changed = draft._adopt(fragment)
-        self._commit_draft(draft)
+            changed = draft.adopt_full_state(fragment)
+        self._commit(draft.change)
         self._joins_since_prune += 1
         # Amortize the scan of the extra contexts over many joins.
         if self._joins_since_prune >= len(self.extra_contexts):
             self.prune()
         return changed
 
-    def _draft(self) -> Self:
-        """Return a shallow copy of this kernel in which a join can be computed.
-
-        The draft shares the tables but has its own context. It records all other changes in `_plan`
-        instead of applying them.
-        """
+    def _draft(self) -> Draft:
+        """Start a join. The caller fills in the draft, and then commits the draft's `change`."""
         self.complete_pending_change()
-        draft = object.__new__(type(self))
-        vars(draft).update(vars(self))
-        draft.context = self.context.copy()
-        draft._plan = Change(draft.context)
-        return draft
-
-    def _commit_draft(self, draft: Self) -> None:
-        """Apply the change that `draft` has computed."""
-        draft._plan.context = draft.context
-        self._commit(draft._plan)
-
-    def _record_dots(self, key: bytes, spans: list[Span]) -> None:
-        """Record in a draft that `key` changed and covers `spans`. A store logs these dots."""
-
-    def _join_leaves(self, fragment: Fragment) -> bool:
-        """Join a partial state, of whose context only the covered dots enter the main context."""
-        remaining = self._join_in_bulk(fragment)
-        changed = bool(self._plan.leaves)
-        add_span = self.context.add_span
-        for key, entry, key_context in remaining.leaves():
-            has_new_writes = self._join_leaf(key, entry, key_context, fragment.known)
-            new_dots = [span for span in covered_dots(entry, key_context) if add_span(*span)]
-            if has_new_writes or new_dots:
-                self._record_dots(key, new_dots)
-                changed = True
-        # The sender's remaining dots count as seen only for the keys of this fragment.
-        is_ahead = not fragment.is_exhaustive and not self.context.covers(fragment.known)
-        known = fragment.known if is_ahead else EMPTY_CONTEXT
-        for key, _, (_, beyond) in fragment.leaves() if is_ahead else remaining.leaves():
-            extra = union(known, beyond) if beyond else known
-            if extra is not EMPTY_CONTEXT and self._add_extra_context(key, extra):
-                self._record_dots(key, [])
-                changed = True
-        return changed
-
-    def _join_in_bulk(self, fragment: Fragment) -> Fragment:
-        """Join the leaves for which a store has a fast path, and return the remaining leaves."""
-        return fragment
-
-    def _join_complete(self, fragment: Fragment) -> bool:
-        changed = False
-        entries = fragment.entries
-        key_contexts = fragment.key_contexts
-        for key in [key for key in self.entries if key not in entries]:
-            key_context = key_contexts.get(key, NO_KEY_CONTEXT)
-            changed |= self._join_leaf(key, (), key_context, fragment.known)
-        for key, entry in entries.items():
-            if self.entries.get(key) != entry:
-                key_context = key_contexts.get(key, NO_KEY_CONTEXT)
-                changed |= self._join_leaf(key, entry, key_context, fragment.known)
-        changed |= self.context.merge(fragment.known)
-        for key, key_context in key_contexts.items():
-            changed |= self._add_extra_context(key, key_context.beyond)
-        return changed
-
-    def _adopt(self, fragment: Fragment) -> bool:
-        """Join a full state into an empty kernel by copying it."""
-        self.context = fragment.known.copy()
-        self._plan.leaves = dict(fragment.entries)
-        for key, (_, beyond) in fragment.key_contexts.items():
-            if not self.context.covers(beyond):
-                self._plan.extra_contexts[key] = beyond
-        return bool(self.context or self._plan.extra_contexts)
-
-    def _join_leaf(
-        self, key: bytes, remote: Entry, key_context: KeyContext, known: CausalContext
-    ) -> bool:
-        """Join the live writes of one key, and return whether they changed."""
-        local = self.writes_of(key)
-        if key_context.beyond:
-            known = union(known, key_context.beyond)
-        entry = join_entries(local, self.context, self.extra_context_of(key), remote, known)
-        if entry is local or not (entry or local):
-            return False
-        self._set_writes(key, entry)
-        return True
-
-    def writes_of(self, key: bytes) -> Entry:
-        """Return the writes of `key` that take part in a join. A store includes its removals."""
-        return self.entries.get(key, ())
-
-    def live_writes(self, key: bytes) -> Entry:
-        """Return the live writes of `key`. A store includes those hidden after a deadline."""
-        return self.entries.get(key, ())
-
-    def _set_writes(self, key: bytes, entry: Entry) -> None:
-        """Record in a draft that `entry` replaces the writes of `key`."""
-        if entry:
-            self._plan.leaves[key] = entry
-        else:
-            self._plan.removed_keys.append(key)
-
-    def _add_extra_context(self, key: bytes, known: CausalContext) -> bool:
-        """Store `known` as extra context for `key` if it has new dots, and return whether it did.
-
-        The stored context may overlap the kernel's context. Subtracting the overlap would cost one
-        range per gap for every key, whereas now many keys share a single object.
-        """
-        merged = self._extended(self.extra_contexts.get(key), known)
-        if merged is not None:
-            self._plan.extra_contexts[key] = merged
-        return merged is not None
-
-    def _extended(self, extra: CausalContext | None, known: CausalContext) -> CausalContext | None:
-        """Return the union of a key's `extra` context and `known`, or None if nothing is new."""
-        # Most keys of a fragment have the same two contexts, which may have thousands of gaps.
-        cached = self._plan.extensions
-        for extension in cached:
-            if extension.extra is extra and extension.known is known:
-                return extension.merged
-        merged = None
-        if not self.context.covers(known if extra is None else CausalContext(known.beyond(extra))):
-            merged = known if extra is None or known.covers(extra) else union(extra, known)
-        self._plan.extensions = (Extension(extra, known, merged), *cached)[:_MAX_CACHED_EXTENSIONS]
-        return merged
+        return Draft(self, Change(Origin.JOIN, self.context.copy()))
 
     def prune(self, keys: Iterable[bytes] | None = None) -> None:
         """Drop the extra contexts that the main context now covers, for `keys` or for all keys."""
@@ -515,9 +423,18 @@ class Kernel:
             self.extra_contexts = {}
 
     def _drop_extra(self, key: bytes) -> None:
+        """Forget the extra context of `key`."""
         self.extra_contexts.pop(key, None)
 
     # Reading.
+
+    def writes_of(self, key: bytes) -> Entry:
+        """Return the writes of `key` that take part in a join. A store includes its removals."""
+        return self.entries.get(key, ())
+
+    def live_writes(self, key: bytes) -> Entry:
+        """Return the live writes of `key`. A store includes those hidden after a deadline."""
+        return self.entries.get(key, ())
 
     def keys(self, prefix: bytes = b"") -> Iterator[bytes]:
         """Return a sorted iterator over the visible keys that start with `prefix`."""
@@ -546,6 +463,7 @@ class Kernel:
         self.key_index.mark_changed(key)
 
     def _path_steps(self, key: bytes) -> Iterator[tuple[int, int, int]]:
+        """Yield three offsets for each step of the path in `key`: its start, kind and end."""
         start = 0
         for step in walk(key, self.schema.INSIDE):
             yield start, step.end - 1, step.end
@@ -592,22 +510,21 @@ class Kernel:
         only an extra context because their removal arrived before earlier updates.
         """
         self.expiries.hide()
-        keys = list(self.entries) + [
-            key
-            for key, extra in self.extra_contexts.items()
-            if key not in self.entries and not self.context.covers(extra)
-        ]
+        keys = list(self.entries)
+        for key, extra in self.extra_contexts.items():
+            if key not in self.entries and not self.context.covers(extra):
+                keys.append(key)
         return [key for key in keys if key.startswith(prefix) and not self.is_visible(key)]
 
     def collect(self, stable: CausalContext) -> int:
         """Drop the tombstones whose dots are all in `stable`, and return how many were dropped."""
         self.complete_pending_change()
         self.prune()
-        dropped = [
-            key
-            for key in self.tombstone_keys()
-            if stable.covers(union(dots(self.entries.get(key, ())), self.extra_context_of(key)))
-        ]
+        dropped = []
+        for key in self.tombstone_keys():
+            key_dots = union(dots(self.entries.get(key, ())), self.extra_context_of(key))
+            if stable.covers(key_dots):
+                dropped.append(key)
         for key in dropped:
             self._drop_extra(key)
             self.entries.pop(key, None)
@@ -632,3 +549,161 @@ class Kernel:
         for extra in self.extra_contexts.values():
             extra.check()
             assert extra, "empty extra context"
+
+
+class Extension(NamedTuple):
+    """The arguments and the result of one call of `Draft._extend`."""
+
+    extra: CausalContext | None
+    known: CausalContext
+    merged: CausalContext | None
+
+
+class Draft:
+    """Computes the `Change` that joins remote state into a kernel.
+
+    A draft reads the kernel's tables, and writes only to `change`. If an exception interrupts the
+    computation, the kernel is therefore as it was before.
+    """
+
+    __slots__ = ("_extensions", "change", "kernel")
+
+    def __init__(self, kernel: Kernel, change: Change) -> None:
+        self.kernel = kernel
+        self.change = change
+        """The result so far. Its `context` starts as a copy of the kernel's context."""
+        self._extensions: tuple[Extension, ...] = ()
+        """The latest results of `_extend`, newest first."""
+
+    # Joining a fragment. Each method returns whether the fragment changes anything.
+
+    def join_partial_state(self, fragment: Fragment) -> bool:
+        """Join a fragment that describes only its own keys, such as a delta."""
+        context = self.change.context
+        remaining = self._join_in_bulk(fragment)
+        changed = bool(self.change.leaves)
+
+        # Join each leaf, and add only the dots that belong to its key to the main context.
+        add_span = context.add_span
+        for key, entry, key_context in remaining.leaves():
+            has_new_writes = self.join_leaf(key, entry, key_context, fragment.known)
+            # `add_span` adds the dots to the context, and returns whether any of them was new.
+            new_dots = [span for span in covered_dots(entry, key_context) if add_span(*span)]
+            if has_new_writes or new_dots:
+                self.record_dots(key, new_dots)
+                changed = True
+
+        # The sender's other dots count as seen only for the keys of this fragment.
+        if fragment.is_exhaustive or context.covers(fragment.known):
+            # `fragment.known` says nothing new, but a single key may still be ahead of it. The
+            # keys that were joined in bulk never are.
+            known = EMPTY_CONTEXT
+            leaves = remaining.leaves()
+        else:
+            known = fragment.known
+            leaves = fragment.leaves()
+        for key, _, (_, beyond) in leaves:
+            extra = union(known, beyond) if beyond else known
+            if extra is not EMPTY_CONTEXT and self.add_extra_context(key, extra):
+                self.record_dots(key, [])
+                changed = True
+        return changed
+
+    def join_full_state(self, fragment: Fragment) -> bool:
+        """Join a fragment that describes all keys, so that its whole context may be adopted."""
+        local_entries = self.kernel.entries
+        remote_entries = fragment.entries
+        key_contexts = fragment.key_contexts
+        changed = False
+        # The sender has either removed the writes of these keys, or has not seen them yet.
+        local_only_keys = [key for key in local_entries if key not in remote_entries]
+        for key in local_only_keys:
+            key_context = key_contexts.get(key, NO_KEY_CONTEXT)
+            changed |= self.join_leaf(key, (), key_context, fragment.known)
+        for key, entry in remote_entries.items():
+            if local_entries.get(key) != entry:
+                key_context = key_contexts.get(key, NO_KEY_CONTEXT)
+                changed |= self.join_leaf(key, entry, key_context, fragment.known)
+        changed |= self.change.context.merge(fragment.known)
+        for key, key_context in key_contexts.items():
+            changed |= self.add_extra_context(key, key_context.beyond)
+        return changed
+
+    def adopt_full_state(self, fragment: Fragment) -> bool:
+        """Join a full state into a kernel that has seen nothing, by copying the state."""
+        change = self.change
+        change.context = fragment.known.copy()
+        change.leaves = dict(fragment.entries)
+        for key, key_context in fragment.key_contexts.items():
+            if not change.context.covers(key_context.beyond):
+                change.extra_contexts[key] = key_context.beyond
+        return bool(change.context or change.extra_contexts)
+
+    def _join_in_bulk(self, fragment: Fragment) -> Fragment:
+        """Join the leaves that have a fast path, and return the others. Only a store has one."""
+        return fragment
+
+    # The steps for one key.
+
+    def join_leaf(
+        self, key: bytes, remote: Entry, key_context: KeyContext, known: CausalContext
+    ) -> bool:
+        """Join the sender's writes of `key`, and return whether the local writes change.
+
+        Args:
+            key: The key of the leaf.
+            remote: The sender's live writes of the key.
+            key_context: The sender's dots that apply to this key alone.
+            known: The dots that the sender has seen for every key.
+        """
+        local = self.kernel.writes_of(key)
+        extra = self.kernel.extra_context_of(key)
+        if key_context.beyond:
+            known = union(known, key_context.beyond)
+        entry = join_entries(local, self.change.context, extra, remote, known)
+        if entry is local or (not entry and not local):
+            return False
+        self.set_writes(key, entry)
+        return True
+
+    def set_writes(self, key: bytes, entry: Entry) -> None:
+        """Replace the writes of `key` with `entry`, which may be empty."""
+        if entry:
+            self.change.leaves[key] = entry
+        else:
+            self.change.removed_keys.append(key)
+
+    def record_dots(self, key: bytes, spans: list[Span]) -> None:
+        """Note that `key` has changed, and has brought the new dots `spans`. A store logs them."""
+
+    def add_extra_context(self, key: bytes, known: CausalContext) -> bool:
+        """Add `known` to the extra context of `key`, and return whether any dot was new.
+
+        The stored context may overlap the kernel's context. Subtracting the overlap would cost one
+        range per gap for every key, whereas now many keys share a single object.
+        """
+        merged = self._extend(self.kernel.extra_contexts.get(key), known)
+        if merged is None:
+            return False
+        self.change.extra_contexts[key] = merged
+        return True
+
+    def _extend(self, extra: CausalContext | None, known: CausalContext) -> CausalContext | None:
+        """Return the union of `extra` and `known`, or None if `known` has no new dot for the key.
+
+        `extra` is the key's current extra context, if the key has one.
+        """
+        # Most keys of a fragment have the same two contexts, which may have thousands of gaps.
+        for extension in self._extensions:
+            if extension.extra is extra and extension.known is known:
+                return extension.merged
+        added = known if extra is None else CausalContext(known.beyond(extra))
+        if self.change.context.covers(added):
+            merged = None
+        elif extra is None or known.covers(extra):
+            merged = known
+        else:
+            merged = union(extra, known)
+        newest_first = (Extension(extra, known, merged), *self._extensions)
+        self._extensions = newest_first[:MAX_CACHED_EXTENSIONS]
+        return merged

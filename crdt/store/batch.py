@@ -37,9 +37,10 @@ from weakref import ref
 from coterie.crdt.core.context import MAX_COUNTER, CausalContext, Span
 from coterie.crdt.core.errors import CrdtError
 from coterie.crdt.core.fragment import Entry, NewWrite
-from coterie.crdt.core.kernel import Change
+from coterie.crdt.core.kernel import Origin
 from coterie.crdt.core.values import pack, packable
 
+from .change import StoreChange
 from .pull_plan import PullPlan
 
 MAX_BATCH_KEYS = 10_000
@@ -121,9 +122,9 @@ class OpenBatch:
         """Whether the block has ended, although an interrupt may have left the batch open."""
         return self.block.has_exited or self._token() is None
 
-    def rollback(self) -> Change:
+    def rollback(self) -> StoreChange:
         """Return the change that undoes the block's updates."""
-        change = Change(self.context, self.last_counter)
+        change = StoreChange(Origin.ROLLBACK, self.context, last_counter=self.last_counter)
         for key, (entry, removals) in self.originals.items():
             if entry:
                 change.leaves[key] = entry

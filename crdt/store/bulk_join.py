@@ -10,24 +10,22 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from coterie.crdt.core.fragment import (
-    Entry,
-    Fragment,
-    dot_of,
-)
+from coterie.crdt.core.fragment import Entry, Fragment, dot_of
 from coterie.crdt.core.kernel import Kernel
 from coterie.crdt.core.values import REMOVED
 
+from .change import StoreChange
+
 
 def join_simple_leaves(
-    draft: Kernel, removals: Mapping[bytes, Entry], fragment: Fragment
+    kernel: Kernel, removals: Mapping[bytes, Entry], fragment: Fragment, change: StoreChange
 ) -> Fragment:
-    """Add the simple leaves of `fragment` to the plan of `draft`, and return the other leaves."""
+    """Add the simple leaves of `fragment` to `change`, and return the other leaves."""
     known = fragment.known
     key_contexts = fragment.key_contexts
-    plan = draft._plan
-    entries = draft.entries
-    extra_contexts = draft.extra_contexts
+    context = change.context
+    entries = kernel.entries
+    extra_contexts = kernel.extra_contexts
     remaining: dict[bytes, Entry] = {}
     # The run of consecutive new dots that has not been added to the context yet.
     writer = ""
@@ -38,11 +36,11 @@ def join_simple_leaves(
         _, replica, counter, payload = entry[0]
         if replica != writer or counter != last + 1:
             if first <= last:
-                draft.context.add_span(writer, first, last)
+                context.add_span(writer, first, last)
             writer = replica
             first = counter
             last = counter - 1
-            is_new = counter > draft.context.last(replica)
+            is_new = counter > context.last(replica)
         local = entries.get(key)
         if (
             not is_new
@@ -55,9 +53,9 @@ def join_simple_leaves(
         ):
             remaining[key] = entry
         else:
-            plan.leaves[key] = entry
-            plan.new_dots[key] = ((replica, counter, counter),)
+            change.leaves[key] = entry
+            change.new_dots[key] = ((replica, counter, counter),)
             last = counter
     if first <= last:
-        draft.context.add_span(writer, first, last)
+        context.add_span(writer, first, last)
     return Fragment(remaining, known, key_contexts)

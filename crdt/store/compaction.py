@@ -15,7 +15,7 @@ References: Almeida, Shoker, Baquero, "Delta state replicated data types" (2018)
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from coterie.crdt.core.context import CausalContext, Dot
@@ -24,6 +24,7 @@ from coterie.crdt.core.kernel import Kernel
 from coterie.crdt.types.replicated import stamps
 
 from .batch import BatchIndex, required_dots
+from .draft import StoreDraft
 from .pull_plan import DotsByKey
 from .range_merger import RangeMerger
 
@@ -56,12 +57,14 @@ class CompactedLog:
         batches: BatchIndex,
         range_merger: RangeMerger,
         unlogged_keys: dict[bytes, None],
+        start_draft: Callable[[], StoreDraft],
     ) -> None:
         self._kernel = kernel
         self._log = log
         self._batches = batches
         self._range_merger = range_merger
         self._unlogged_keys = unlogged_keys
+        self._start_draft = start_draft
         self.segments: list[CompactedSegment] = []
         """The segments that are not stable yet, oldest first. Their dots are not in the log."""
         self.dots = CausalContext()
@@ -121,7 +124,7 @@ class CompactedLog:
         kernel = self._kernel
         known = parts[-1].known
         # The draft collects the changes to the replica's state, which are then applied at once.
-        draft = kernel._draft()
+        draft = self._start_draft()
         new_dots = CausalContext(known.beyond(kernel.context))
         keys: dict[Dot, bytes] = {}
         for part in parts:
@@ -129,26 +132,26 @@ class CompactedLog:
             self._range_merger.check_late_writes(part)
             for key, entry, key_context in part.leaves():
                 # Recording no dots marks the key as changed without adding to the log.
-                if draft._join_leaf(key, entry, key_context, known):
-                    draft._record_dots(key, [])
+                if draft.join_leaf(key, entry, key_context, known):
+                    draft.record_dots(key, [])
                 for replica, _, counter in covered_dots(entry, key_context):
                     dot = replica, counter
                     if dot in new_dots:
                         keys[dot] = key
-                    elif draft.context.add(dot):
+                    elif draft.change.context.add(dot):
                         # During a range sync, the sender has writes beyond its own context.
-                        draft._record_dots(key, [(replica, counter, counter)])
-        draft.context.merge(known)
+                        draft.record_dots(key, [(replica, counter, counter)])
+        draft.change.context.merge(known)
         for part in parts:
             # `beyond` has the dots that the sender has seen for this key in addition to `known`.
             for key, (_, beyond) in part.key_contexts.items():
-                if beyond and draft._add_extra_context(key, beyond):
-                    draft._record_dots(key, [])
-        draft._plan.truncated = new_dots
+                if beyond and draft.add_extra_context(key, beyond):
+                    draft.record_dots(key, [])
+        draft.change.truncated = new_dots
         # The delta does not reveal the keys of its batches, so every message must depend on them.
         new_batches = required_dots(parts[-1].batches).common(new_dots)
         self._batches.learn(new_batches.spans())
-        kernel._commit_draft(draft)
+        kernel._commit(draft.change)
         if new_dots:
             self._add_segment(CompactedSegment(new_dots, keys, has_batches=bool(new_batches)))
 
@@ -161,5 +164,6 @@ class CompactedLog:
         self._unlogged_keys.update(dict.fromkeys(segment.keys.values()))
 
     def _set_segments(self, segments: list[CompactedSegment]) -> None:
+        all_dots = union(*[segment.dots for segment in segments])
         # A single statement, so that an interrupt cannot separate the assignments.
-        self.segments, self.dots = segments, union(*[segment.dots for segment in segments])
+        self.segments, self.dots = segments, all_dots

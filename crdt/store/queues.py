@@ -9,17 +9,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 
 from coterie.crdt.core.context import Span
-from coterie.crdt.core.fragment import (
-    add_spans,
-)
-from coterie.crdt.core.kernel import Change
+from coterie.crdt.core.fragment import add_spans
+from coterie.crdt.core.kernel import Origin
 from coterie.crdt.types.bounded_counter import BoundedCounter
 
-from .formats import (
-    INTERNAL_KEY_PREFIX,
-    StoreSchema,
-    value_prefix,
-)
+from .change import StoreChange
+from .formats import INTERNAL_KEY_PREFIX, StoreSchema, value_prefix
 
 
 class WorkQueues:
@@ -51,16 +46,17 @@ class WorkQueues:
         (`gossip/counters/erased_parts.py`).
         """
 
-    def add_change(self, change: Change) -> None:
+    def add_change(self, change: StoreChange) -> None:
         """Queue the keys of `change`."""
+        is_local = change.origin is Origin.LOCAL
         for key, spans in change.new_dots.items():
             if key.startswith(INTERNAL_KEY_PREFIX):
                 self.changed_internal_keys[key] = None
-                self.has_unsent_internal |= change.is_local
+                self.has_unsent_internal |= is_local
             self.unsaved[key] = None
-            if change.is_local and spans:
+            if is_local and spans:
                 add_spans(self.unsent, key, spans)
-        if not change.is_local:
+        if not is_local:
             self.add_merged(change.leaves)
         if change.removed_keys:
             self._add_changed_rights(change.removed_keys, has_writes=False)

@@ -22,15 +22,14 @@ There are two special cases. A new replica that has almost no keys skips hashing
 ranges. A sync with `repairs` runs between replicas that have equal contexts but different leaves,
 which only corruption or a bug can cause.
 
-Each merge is computed on a shallow copy of the kernel, `draft`, whose `_plan` is then applied
-atomically. `draft._record_dots(key, spans)` marks a key as changed, so that it is hashed, saved and
-announced, and adds the dots in `spans` to the log. `spans` is usually empty here, because the dots
-of the adopted context are not logged.
+Each merge is computed in a `StoreDraft`, whose change is then applied atomically. Most calls of
+`record_dots` here only mark a key as changed, because the dots of the adopted context are not
+logged.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain
 
 from sortedcontainers import SortedSet
@@ -52,6 +51,7 @@ from coterie.crdt.core.range_sync import Range, RangeContext, RangeSyncProgress
 from coterie.crdt.core.values import REMOVED, pack
 from coterie.crdt.types.replicated import stamps
 
+from .draft import StoreDraft
 from .leaf_hashes import LeafHashes, hash_of
 
 MAX_NEWCOMER_KEYS = 1024
@@ -61,9 +61,12 @@ MAX_NEWCOMER_KEYS = 1024
 class RangeMerger:
     """Merges the key ranges that a store receives in a range sync. Handles one sync at a time."""
 
-    def __init__(self, kernel: Kernel, hashes: LeafHashes) -> None:
+    def __init__(
+        self, kernel: Kernel, hashes: LeafHashes, start_draft: Callable[[], StoreDraft]
+    ) -> None:
         self._kernel = kernel
         self._hashes = hashes
+        self._start_draft = start_draft
         self.progress: RangeSyncProgress | None = None
         """The progress of the current or required range sync, or None if there is none."""
         self._deferred_keys: dict[bytes, dict[Dot, None]] = {}
@@ -107,7 +110,9 @@ class RangeMerger:
         else:
             keys = self.newcomer_keys.irange(low, high, (True, False))
             hashes = ((key, hash_of(key, entries.get(key, ()))) for key in keys)
-        return ((key, 0 if key in removals else h) for key, h in hashes) if removals else hashes
+        if not removals:
+            return hashes
+        return ((key, 0 if key in removals else leaf_hash) for key, leaf_hash in hashes)
 
     def _reset(self, progress: RangeSyncProgress | None) -> None:
         # A single statement, so that an interrupt cannot separate the assignments.
@@ -141,26 +146,26 @@ class RangeMerger:
         if self.progress.repairs:
             self._repair_range(range_, fragment)
             return
-        draft = self._kernel._draft()
+        draft = self._start_draft()
         progress = self.progress.with_ranges((range_,), fragment.known)
         assert progress.known is not None
         local_keys = list(self.keys(range_))
         if not local_keys and self._can_adopt(fragment, progress.known):
-            draft._plan.leaves = dict(fragment.entries)
-            draft._plan.extra_contexts = dict.fromkeys(
+            draft.change.leaves = dict(fragment.entries)
+            draft.change.extra_contexts = dict.fromkeys(
                 fragment.entries, RangeContext(fragment.known)
             )
             self.unsaved_ranges.append(fragment)
-            # Mark all keys as changed, as `_record_dots(key, [])` does for one key.
-            draft._plan.new_dots = dict.fromkeys(fragment.entries, ())
+            # Mark all keys as changed, as `record_dots(key, [])` does for one key.
+            draft.change.new_dots = dict.fromkeys(fragment.entries, ())
         else:
             self._join_keys(draft, local_keys, fragment, progress.known)
-        draft._plan.range_sync = progress
-        self._kernel._commit_draft(draft)
+        draft.change.range_sync = progress
+        self._kernel._commit(draft.change)
         self._finish_if_complete()
 
     def _join_keys(
-        self, draft: Kernel, local_keys: list[bytes], fragment: Fragment, synced: CausalContext
+        self, draft: StoreDraft, local_keys: list[bytes], fragment: Fragment, synced: CausalContext
     ) -> None:
         """Join a range key by key. The context will include `synced` when the sync finishes."""
         kernel = self._kernel
@@ -180,16 +185,16 @@ class RangeMerger:
                 # context will record these removals, so they wait for the end of the sync.
                 known = union(synced, beyond) if beyond else synced
                 self._schedule_removals(key, local, entry, known)
-                if beyond and draft._add_extra_context(key, beyond):
-                    draft._record_dots(key, [])
-            elif draft._join_leaf(key, entry, key_context, fragment.known):
+                if beyond and draft.add_extra_context(key, beyond):
+                    draft.record_dots(key, [])
+            elif draft.join_leaf(key, entry, key_context, fragment.known):
                 # The peer has a new write, so the leaf was joined at once. Otherwise the writes
                 # that the new write has replaced would appear to be concurrent with it. The extra
                 # context records that they are gone. Keys without `beyond` share one object.
-                draft._add_extra_context(
+                draft.add_extra_context(
                     key, union(fragment.known, beyond) if beyond else fragment.known
                 )
-                draft._record_dots(key, [])
+                draft.record_dots(key, [])
 
     def _can_adopt(self, fragment: Fragment, known: CausalContext) -> bool:
         """Return whether a range without local keys can be adopted unchanged.
@@ -224,9 +229,9 @@ class RangeMerger:
         If one side has lost a removal, this undoes the removal, which is preferable to losing a
         write.
         """
-        draft = self._kernel._draft()
+        draft = self._start_draft()
         progress = self.progress
-        if progress is None or draft.context != fragment.known:
+        if progress is None or draft.change.context != fragment.known:
             # The contexts no longer match, which may explain the difference. Abort the repair.
             self.progress = None
             return
@@ -242,11 +247,11 @@ class RangeMerger:
                     writes[dot_of(write)] = write
             entry = tuple(sorted(writes.values(), reverse=True))
             if entry != local:
-                draft._set_writes(key, entry)
-                draft._record_dots(key, [])
+                draft.set_writes(key, entry)
+                draft.record_dots(key, [])
                 repaired += 1
-        draft._plan.range_sync = progress.with_ranges((range_,), fragment.known)
-        self._kernel._commit_draft(draft)
+        draft.change.range_sync = progress.with_ranges((range_,), fragment.known)
+        self._kernel._commit(draft.change)
         self.repaired += repaired
         self._finish_if_complete()
 
@@ -288,10 +293,10 @@ class RangeMerger:
         progress = self.progress
         if progress is None or progress.known is None or not progress.is_complete:
             return
-        draft = self._kernel._draft()
-        context = draft.context
+        draft = self._start_draft()
+        context = draft.change.context
         # The keys of the adopted dots are unknown, so these dots count as truncated from the log.
-        draft._plan.truncated = CausalContext(progress.known.beyond(context))
+        draft.change.truncated = CausalContext(progress.known.beyond(context))
         context.merge(progress.known)
         for key, removed_dots in self._deferred_keys.items():
             entry = self._kernel.writes_of(key)
@@ -304,9 +309,9 @@ class RangeMerger:
                 if context.add((replica, counter))
             ]
             if len(remaining) < len(entry):
-                draft._set_writes(key, remaining)
+                draft.set_writes(key, remaining)
             if new_dots or len(remaining) < len(entry):
-                draft._record_dots(key, new_dots)
-        self._kernel._commit_draft(draft)
+                draft.record_dots(key, new_dots)
+        self._kernel._commit(draft.change)
         self._reset(None)
         self.completed_syncs += 1

@@ -15,16 +15,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import filterfalse
 from operator import methodcaller
-from typing import Protocol, Self
+from typing import Protocol
 
 from coterie.crdt.core.codec import encode, pack_small
 from coterie.crdt.core.context import NO_BASELINE, Baseline, CausalContext, Span
 from coterie.crdt.core.fragment import Entry, Fragment, KeyContext, dot_of, dots, union
-from coterie.crdt.core.kernel import Change
 from coterie.crdt.core.range_sync import RangeContext, RangeSyncProgress
 from coterie.crdt.core.values import packable
 
 from .batch import BatchIndex
+from .change import StoreChange
+from .draft import StoreDraft
 from .formats import (
     BASELINE_HASH_RECORD,
     BASELINE_RECORD,
@@ -89,7 +90,6 @@ class StoreState(Protocol):
     range_merger: RangeMerger
     batches: BatchIndex
     update_log: UpdateLog
-    _plan: Change
 
     def leaf(self, key: bytes, spans: tuple[Span, ...]) -> tuple[Entry, KeyContext]:
         """Return the writes and the causal context of a key."""
@@ -106,13 +106,11 @@ class StoreState(Protocol):
     def prune(self, keys: Iterable[bytes] | None = None) -> None:
         """Drop the extra contexts of `keys` that the main context covers."""
 
-    def _draft(self) -> Self: ...
+    def _draft(self) -> StoreDraft: ...
 
-    def _commit_draft(self, draft: Self) -> None: ...
+    def _commit(self, change: StoreChange) -> None: ...
 
     def _leaf_record(self, key: bytes) -> bytes | None: ...
-
-    def _set_writes(self, key: bytes, entry: Entry) -> None: ...
 
 
 class StoreRecords:
@@ -139,7 +137,7 @@ class StoreRecords:
         self._possibly_saved: set[bytes] | None = None
         """Includes every key that has a record. Only `coalesce` sets it, until the next save."""
 
-    def add_change(self, change: Change) -> None:
+    def add_change(self, change: StoreChange) -> None:
         """Schedule the records for the batches and the truncated dots of `change`."""
         for replica, first, last in change.batches:
             self._unsaved_batches[batch_record_key(replica, first)] = last.to_bytes(8, "big")
@@ -353,24 +351,23 @@ class StoreRecords:
             store.learn_baseline(self._saved_baseline)
         saved = read_records(records, prefix, store.decode)
         if prefix + EVICTED_RECORD in records:
-            store.update_log.evicted.dots = store.decode(
-                records[prefix + EVICTED_RECORD]
-            ).known.copy()
+            evicted = store.decode(records[prefix + EVICTED_RECORD])
+            store.update_log.evicted.dots = evicted.known.copy()
             self._has_evicted_record = True
-        # Apply the leaves as one atomic change, which is planned on a draft of the store.
+        # Apply the leaves as one atomic change.
         draft = store._draft()
-        plan = draft._plan
-        draft.context.merge(saved.context)
+        change = draft.change
+        change.context.merge(saved.context)
         store.queues.changed_internal_keys.update(
             dict.fromkeys(filter(_is_internal_key, saved.entries))
         )
-        plan.leaves = saved.entries
+        change.leaves = saved.entries
         # These leaves may be empty or contain removals, which belong in a separate table.
         for key in dict.fromkeys(saved.irregular_keys):
-            draft._set_writes(key, plan.leaves.pop(key))
-        plan.extra_contexts = {key: extra for key, extra in saved.extra_contexts.items() if extra}
-        plan.truncated = saved.truncated
-        store.hashes.changed.update(dict.fromkeys(plan.extra_contexts))
+            draft.set_writes(key, change.leaves.pop(key))
+        change.extra_contexts = {key: extra for key, extra in saved.extra_contexts.items() if extra}
+        change.truncated = saved.truncated
+        store.hashes.changed.update(dict.fromkeys(change.extra_contexts))
         self._ranges = saved.ranges
         if saved.keys_beyond_context:
             # A crash has interrupted a range sync, so the store needs another.
@@ -378,8 +375,8 @@ class StoreRecords:
         store.log.update(saved.log)
         self._log.load(saved)
         store.queues.unsaved.update(dict.fromkeys(saved.repaired))
-        store._commit_draft(draft)
-        # Applying the plan flagged the truncated dots as changed, but they came from the disk.
+        store._commit(change)
+        # Applying the change flagged the truncated dots as changed, but they came from the disk.
         self.has_truncated = False
         store.batches.learn(saved.truncated_batches)
         for batch in saved.batches:

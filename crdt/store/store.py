@@ -42,7 +42,6 @@ from coterie.crdt.core.codec import baseline_of, encode
 from coterie.crdt.core.context import NO_BASELINE, Baseline, CausalContext, Span
 from coterie.crdt.core.errors import CrdtError
 from coterie.crdt.core.fragment import EMPTY_CONTEXT, Fragment
-from coterie.crdt.core.kernel import Change
 from coterie.crdt.core.keys import after_prefix, decode_key, encode_component, encode_key, escape
 from coterie.crdt.core.lanes import LaneWriter
 from coterie.crdt.core.mutation_lock import RUN_INLINE, mutator
@@ -51,6 +50,7 @@ from coterie.crdt.core.schema import TYPES
 from coterie.crdt.types.replicated import Replicated, stamps
 
 from .batch import MAX_BATCH_KEYS, Block, Missing, required_dots
+from .change import StoreChange
 from .formats import INTERNAL, INTERNAL_KEY_PREFIX, STORE, Record, decode_message, parse_key
 from .garbage_collector import GarbageCollector
 from .message_builder import KeysToSend, MessageBuilder
@@ -234,7 +234,8 @@ class Store(TrackingKernel):
 
         The store calls the callbacks only for `timed_names`, the names that have a deadline.
         """
-        self.before_access, self.before_write = before_access, before_write
+        self.before_access = before_access
+        self.before_write = before_write
         self._before_merge = before_merge
 
     def watch_name(self, prefix: bytes, name: str) -> None:
@@ -462,10 +463,10 @@ class Store(TrackingKernel):
 
     def use_baseline(self, baseline: Baseline) -> bool:
         """Rebase the context onto `baseline`. Return False if the context does not cover it."""
-        draft = self._draft()
-        if not draft.context.use_baseline(baseline):
+        change = self._draft().change
+        if not change.context.use_baseline(baseline):
             return False
-        self._commit_draft(draft)
+        self._commit(change)
         self.learn_baseline(baseline)
         return True
 
@@ -620,7 +621,7 @@ class Store(TrackingKernel):
     # `StoreRecords` encodes leaves through this method, so tests can replace it to plant defects.
     _leaf_record = leaf_record
 
-    def _apply(self, change: Change) -> None:
+    def _apply(self, change: StoreChange) -> None:  # type: ignore[override]
         """Apply `change`, and save what it adds to the log besides its keys."""
         super()._apply(change)
         self.records.add_change(change)

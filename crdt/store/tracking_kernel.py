@@ -3,7 +3,8 @@
 The base class, `Kernel`, is a plain CRDT. To replicate and save its state, a member must know what
 has changed. Every local write, merge and rollback therefore takes the same path:
 
-1. The kernel computes a `Change`, without modifying anything.
+1. The kernel computes a `StoreChange`, without modifying anything. For a merge, a `StoreDraft` does
+   this work.
 2. `_commit` stores the change in `_pending_change`, and calls `_apply` and then `_notify`.
 3. If an exception such as `KeyboardInterrupt` arrives, `complete_pending_change` repeats both
    calls. Each of their steps must therefore be idempotent.
@@ -26,7 +27,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import filterfalse
-from typing import Self
 
 from coterie.crdt.core.clock import HybridClock
 from coterie.crdt.core.context import NO_BASELINE, CausalContext, Span
@@ -37,7 +37,6 @@ from coterie.crdt.core.fragment import (
     PAYLOAD,
     BaseContext,
     Entry,
-    Fragment,
     KeyContext,
     LocalUpdate,
     NewWrite,
@@ -46,14 +45,15 @@ from coterie.crdt.core.fragment import (
     dots,
     possible_tombstones,
 )
-from coterie.crdt.core.kernel import MAX_FAST_PATH_COUNTER, Change, Kernel
+from coterie.crdt.core.kernel import MAX_FAST_PATH_COUNTER, Kernel, Origin
 from coterie.crdt.core.key_index import KeyIndex
 from coterie.crdt.core.keys import after_prefix, first_component
 from coterie.crdt.core.mutation_lock import REJECT_IF_REENTRANT, MutationLock, mutator
 from coterie.crdt.core.values import REMOVED
 
 from .batch import Block, BlockToken, OpenBatch
-from .bulk_join import join_simple_leaves
+from .change import StoreChange
+from .draft import StoreDraft
 from .formats import INTERNAL_KEY_PREFIX, StoreSchema
 from .hidden_writes import HiddenWrites, Removal
 from .leaf_hashes import LeafHashes
@@ -63,9 +63,18 @@ from .short_context import ShortContexts
 from .update_log import UpdateLog
 from .write_limits import WriteLimits
 
+SingleWrite = tuple[bytes, Entry, int, BaseContext]
+"""Stands in for a `StoreChange` on the fast path of `write`: (key, new live writes, counter, base
+context). It is a plain tuple, because a named tuple is much slower to create.
+"""
+
 
 class TrackingKernel(Kernel):
     """A kernel that tracks its changes, and can group local changes into atomic batches."""
+
+    # Every change of this kernel is a `StoreChange`, so the overridden methods narrow its type.
+    _change_type = StoreChange
+    _pending_change: StoreChange | SingleWrite | None  # type: ignore[assignment]
 
     def __init__(self, replica: str, clock: HybridClock) -> None:
         # Besides the tables in the module docstring, these fields are inherited:
@@ -96,11 +105,11 @@ class TrackingKernel(Kernel):
         self.key_index = KeyIndex(self.is_visible, self._all_keys, self._path_steps, self.expiries)
         self.hashes = LeafHashes(self, self.removals, self.abort_open_batch)
         """Code that modifies a leaf must add its key to `hashes.changed`."""
-        self.range_merger = RangeMerger(self, self.hashes)
+        self.range_merger = RangeMerger(self, self.hashes, self._draft)
         """Merges the key ranges that arrive in a range sync. Its `progress` is None outside a range
         sync, and its `newcomer_keys` is None except in the first range sync of a new member.
         """
-        self.update_log = UpdateLog(self, self.range_merger, self.queues)
+        self.update_log = UpdateLog(self, self.range_merger, self.queues, self._draft)
         self.log = self.update_log.keys
         """The key that each logged update has changed, by replica and counter."""
         self.batches = self.update_log.batches
@@ -180,17 +189,10 @@ class TrackingKernel(Kernel):
         keys += [key for key in self.hashes.changed if key.startswith(prefix)]
         return [key for key in dict.fromkeys(keys) if key in self.entries]
 
-    # Applying a change. These fields of a `Change` matter here:
-    #
-    #     leaves, removed_keys, removals   The new state of the keys that it changes.
-    #     new_dots, batches                The dots to log for each key, and the batches among them.
-    #     is_local                         It has new local updates, and is no merge or rollback.
-    #     first_counter, is_batch          The first counter of these, and whether they are atomic.
-    #     truncated                        The dots that enter the context without log entries.
-    #     range_sync                       The progress of the range sync, if it merges a key range.
+    # Applying a change.
 
-    def _commit(self, change: Change) -> None:
-        if change.is_local:
+    def _commit(self, change: StoreChange) -> None:  # type: ignore[override]
+        if change.origin is Origin.LOCAL:
             self._record_local_dots(change, change.removed_keys)
         elif self.timed_names:
             # A deadline may have just passed. The node's callback `_before_merge` then decides
@@ -204,7 +206,7 @@ class TrackingKernel(Kernel):
                 self.hidden.before_merge(change.new_dots)
         super()._commit(change)
 
-    def _record_local_dots(self, change: Change, removed_keys: Sequence[bytes]) -> None:
+    def _record_local_dots(self, change: StoreChange, removed_keys: Sequence[bytes]) -> None:
         """Give a dot to each written key of a local change, and to each of `removed_keys`.
 
         In a batch, nothing is logged yet, so save the state of the keys for the rollback instead.
@@ -228,7 +230,27 @@ class TrackingKernel(Kernel):
         elif change.is_batch and len(new_dots) > 1:
             change.batches = [(replica, first, first + len(new_dots) - 1)]
 
-    def _apply(self, change: Change) -> None:
+    def complete_pending_change(self) -> None:
+        """Complete the pending change, if an exception interrupted it."""
+        pending = self._pending_change
+        if pending is None:
+            return
+        if isinstance(pending, tuple):
+            self._pending_change = self._as_change(*pending)
+        super().complete_pending_change()
+
+    def _as_change(self, key: bytes, entry: Entry, counter: int, base: BaseContext) -> StoreChange:
+        """Convert a pending `SingleWrite` to the change that it stands for."""
+        return StoreChange(
+            Origin.LOCAL,
+            self.context,
+            leaves={key: entry},
+            last_counter=counter,
+            base=base,
+            new_dots={key: ((self.replica, counter, counter),)},
+        )
+
+    def _apply(self, change: StoreChange) -> None:  # type: ignore[override]
         super()._apply(change)
         changed = dict.fromkeys((*change.leaves, *change.removed_keys))
         # A change replaces the entire state of its keys, which includes their removals.
@@ -266,8 +288,8 @@ class TrackingKernel(Kernel):
                 if key.startswith(self.tracked_prefixes):
                     self._on_tracked_change(key)
 
-    def _notify(self, change: Change) -> None:
-        if change.is_local and change.new_dots:
+    def _notify(self, change: StoreChange) -> None:  # type: ignore[override]
+        if change.origin is Origin.LOCAL and change.new_dots:
             self.on_write()
         for key in change.new_dots:
             self.on_change(key)
@@ -358,7 +380,8 @@ class TrackingKernel(Kernel):
             # Only readers see this write. The end of the batch logs and queues the net effect.
             self.open_batch.originals.setdefault(key, (previous, ()))
             self.entries[key] = entry
-            self.context._vector[replica] = self.last_counter = counter
+            self.last_counter = counter
+            self.context._vector[replica] = counter
             if key in self.expiries.deadlines:
                 self.expiries.on_write(key, payload)
             self.hashes.changed[key] = None
@@ -369,11 +392,11 @@ class TrackingKernel(Kernel):
         span = (replica, counter, counter)
         queues = self.queues
         try:
-            # After an interrupt, `complete_pending_change` repeats the write from this tuple, which
-            # stands in for a `Change`.
+            # After an interrupt, `complete_pending_change` repeats the write from a `SingleWrite`.
             self._pending_change = key, entry, counter, base
             self.entries[key] = entry
-            self.context._vector[replica] = self.last_counter = counter
+            self.last_counter = counter
+            self.context._vector[replica] = counter
             if key in self.expiries.deadlines:
                 self.expiries.on_write(key, payload)
             log[counter] = key
@@ -494,9 +517,11 @@ class TrackingKernel(Kernel):
 
     @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def _end_batch(self, open_batch: OpenBatch, *, commit: bool) -> None:
-        if commit:
-            open_batch.check()
-        writes, removals = open_batch.net_changes(self.entries) if commit else ([], [])
+        if not commit:
+            self._close_batch(open_batch)
+            return
+        open_batch.check()
+        writes, removals = open_batch.net_changes(self.entries)
         self._close_batch(open_batch)
         if writes or removals:
             self.write_many(writes, removals, as_batch=True)
@@ -523,7 +548,8 @@ class TrackingKernel(Kernel):
             self.removals[key] = hidden
         else:
             self.removals.pop(key, None)
-        leaves, emptied = ({key: shown}, ()) if shown else ({}, (key,))
+        leaves = {key: shown} if shown else {}
+        emptied = () if shown else (key,)
         self.key_index.change(self.entries, leaves, emptied)
         self.expiries.update(leaves, emptied)
         self.hashes.changed[key] = None
@@ -551,7 +577,8 @@ class TrackingKernel(Kernel):
         self._check_writable()
         self.complete_pending_change()
         # Start an empty change with one dot for each key: first the resets, then the removed keys.
-        change, _ = self._reserve_dots(len(removal.kept), self._base_context)
+        change = StoreChange(Origin.LOCAL, self.context)
+        self._reserve_dots(change, len(removal.kept), self._base_context)
         for counter, (key, payload, stamp) in enumerate(removal.resets, change.first_counter):
             change.leaves[key] = ((stamp, self.replica, counter, payload),)
         self._record_local_dots(change, removal.keys)
@@ -563,49 +590,13 @@ class TrackingKernel(Kernel):
         # Bypass this class's `_commit`, which would record the dots again.
         super()._commit(change)
 
-    # Merging. The kernel runs a merge on `draft`, a shallow copy of itself that records a `Change`
-    # in `_plan` instead of modifying the tables. `_join_leaves` first tries `_join_in_bulk`, and
-    # then calls `_join_leaf` for each remaining key. The results enter the plan through
-    # `_set_writes` and `_record_dots`.
+    # Merging.
 
-    def _draft(self) -> Self:
+    def _draft(self) -> StoreDraft:
         self.abort_open_batch()
-        return super()._draft()
-
-    def _join_leaves(self, fragment: Fragment) -> bool:
-        # Log the new batches that this message delivers. A batch has at least two dots, so a span
-        # of a single dot only says that the message depends on its replica's dots up to that dot.
-        self._plan.batches = [
-            (replica, first, last)
-            for replica, first, last in fragment.batches
-            if first < last and not self.context.holds(replica, first, last)
-        ]
-        return super()._join_leaves(fragment)
-
-    def _join_leaf(
-        self, key: bytes, remote: Entry, key_context: KeyContext, known: CausalContext
-    ) -> bool:
-        if not remote:
-            # The sender has removed the key and garbage-collected the removal, so only the dots of
-            # removed writes arrive. A third member may still have those writes. If this member
-            # writes the key again, the short context of its push must name these dots. They are
-            # therefore recorded as if this member had collected the writes itself.
-            dead_dots = key_context.covered
-            latest = {replica: last for replica, _, last in dead_dots}
-            self.short_contexts.on_collected(key, latest.items())
-        return super()._join_leaf(key, remote, key_context, known)
-
-    def _join_in_bulk(self, fragment: Fragment) -> Fragment:
-        return join_simple_leaves(self, self.removals, fragment)
-
-    def _record_dots(self, key: bytes, spans: list[Span]) -> None:
-        add_spans(self._plan.new_dots, key, spans)
-
-    def _set_writes(self, key: bytes, entry: Entry) -> None:
-        if removals := tuple(write for write in entry if write[PAYLOAD] is REMOVED):
-            self._plan.removals[key] = removals
-            entry = tuple(write for write in entry if write[PAYLOAD] is not REMOVED)
-        super()._set_writes(key, entry)
+        self.complete_pending_change()
+        change = StoreChange(Origin.JOIN, self.context.copy())
+        return StoreDraft(self, change, self.removals, self.short_contexts)
 
     def _drop_extra(self, key: bytes) -> None:
         """Forget the extra context of `key`, because `context` has caught up."""

@@ -13,13 +13,16 @@ before it is stable:
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 
 from coterie.crdt.core.context import CausalContext, Dot
 from coterie.crdt.core.fragment import union
-from coterie.crdt.core.kernel import Change, Kernel
+from coterie.crdt.core.kernel import Kernel, Origin
 
 from .batch import BatchIndex
+from .change import StoreChange
 from .compaction import CompactedLog
+from .draft import StoreDraft
 from .evicted_log import EvictedLog, LogEntry
 from .queues import WorkQueues
 from .range_merger import RangeMerger
@@ -31,7 +34,13 @@ MAX_HISTORY_DOTS = 4096
 class UpdateLog:
     """The logged and the truncated dots of `kernel`. The dots of an open batch are neither."""
 
-    def __init__(self, kernel: Kernel, range_merger: RangeMerger, queues: WorkQueues) -> None:
+    def __init__(
+        self,
+        kernel: Kernel,
+        range_merger: RangeMerger,
+        queues: WorkQueues,
+        start_draft: Callable[[], StoreDraft],
+    ) -> None:
         self._kernel = kernel
         self.keys: dict[str, dict[int, bytes]] = {}
         """The key of each logged dot, by replica and counter."""
@@ -39,7 +48,7 @@ class UpdateLog:
         self.truncated = CausalContext()
         """Only grows. It includes the dots of `compacted` and of `evicted`."""
         self.compacted = CompactedLog(
-            kernel, self.keys, self.batches, range_merger, queues.unlogged_keys
+            kernel, self.keys, self.batches, range_merger, queues.unlogged_keys, start_draft
         )
         self.evicted = EvictedLog()
         self.history: deque[LogEntry] = deque(maxlen=MAX_HISTORY_DOTS)
@@ -47,15 +56,16 @@ class UpdateLog:
         self.merged_updates = 0
         """The approximate number of updates that merges have logged or compacted."""
 
-    def add_change(self, change: Change) -> None:
+    def add_change(self, change: StoreChange) -> None:
         """Record the dots and the batches of `change`. Safe to repeat if interrupted."""
+        is_local = change.origin is Origin.LOCAL
         for key, spans in change.new_dots.items():
             for replica, low, high in spans:
                 keys = self.keys.get(replica) or self.keys.setdefault(replica, {})
                 keys[low] = key
                 if low < high:
                     keys.update(dict.fromkeys(range(low, high + 1), key))
-                if not change.is_local:
+                if not is_local:
                     self.merged_updates += high - low + 1
         for batch in change.batches:
             self.batches.add(*batch)

@@ -10,7 +10,8 @@ from hashlib import blake2b
 from typing import Any
 
 from coterie.crdt import CausalContext, PNCounter, Store
-from coterie.crdt.core.kernel import Kernel
+from coterie.crdt.core.kernel import Draft
+from coterie.crdt.store.draft import StoreDraft
 from coterie.gossip.encryption import sessions
 from coterie.gossip.encryption.sessions import NONCE_SUFFIX_BYTES, Session, SessionTable
 from coterie.gossip.member import Claim, Recipient, State
@@ -97,15 +98,15 @@ def hoarder(patch: Any) -> None:
 
 def lost_write(patch: Any) -> None:
     """Mark every fifth received change as seen, but drop its write."""
-    original = Kernel._join_leaf
+    original = Draft.join_leaf
 
-    def join_leaf(self: Kernel, key: bytes, remote: Any, *contexts: Any) -> bool:
+    def join_leaf(self: Draft, key: bytes, remote: Any, *contexts: Any) -> bool:
         if any(counter % 5 == 0 for _, _, counter, _ in remote):
             return False
         return original(self, key, remote, *contexts)
 
-    patch.setattr(Kernel, "_join_leaf", join_leaf)
-    patch.setattr(Store, "_join_in_bulk", Kernel._join_in_bulk)
+    patch.setattr(Draft, "join_leaf", join_leaf)
+    patch.setattr(StoreDraft, "_join_in_bulk", Draft._join_in_bulk)
 
 
 def false_receipt(patch: Any) -> None:

@@ -145,9 +145,9 @@ def test_bulk_join_has_the_effect_of_the_general_join(history: list[Step]) -> No
         stores = Cluster().run(history).stores
         return [(store.state(), store.removals, store.log) for store in stores]
 
-    def join_nothing(draft, removals, fragment):
+    def join_nothing(kernel, removals, fragment, change):
         return fragment
 
-    with patch("coterie.crdt.store.tracking_kernel.join_simple_leaves", join_nothing):
+    with patch("coterie.crdt.store.draft.join_simple_leaves", join_nothing):
         expected = final_states()
     assert final_states() == expected
