@@ -44,6 +44,7 @@ from .formats import (
     read_baseline,
 )
 from .leaf_hashes import LeafHashes
+from .old_log_records import repair_incomplete_log
 from .queues import WorkQueues
 from .range_merger import RangeMerger
 from .saved_log import SavedLog
@@ -350,6 +351,7 @@ class StoreRecords:
             )
             store.learn_baseline(self._saved_baseline)
         saved = read_records(records, prefix, store.decode)
+        repair_incomplete_log(saved)
         if prefix + EVICTED_RECORD in records:
             evicted = store.decode(records[prefix + EVICTED_RECORD])
             store.update_log.evicted.dots = evicted.known.copy()

@@ -9,29 +9,23 @@ that point, the copied writes are therefore covered only by extra contexts, whic
 records.
 
 Almost every leaf has a compact record with a single write. A store can have millions of them, so
-they are decoded column by column with `map` and `compress`, whose loops run in C.
+they are decoded and validated in slices, without a Python function call for each leaf.
+
+The special cases for the records of earlier releases are in `old_leaf_records.py` and
+`old_log_records.py`.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
-from itertools import compress, repeat
-from operator import gt, is_, itemgetter, not_
+from dataclasses import dataclass, field
 from typing import Any
 
-from coterie.crdt.core.codec import FORMAT, require, require_ints, unpack_payloads
+from coterie.crdt.core.codec import require_ints
 from coterie.crdt.core.context import MAX_COUNTER, CausalContext, Dot, Span
 from coterie.crdt.core.errors import CrdtError
-from coterie.crdt.core.fragment import (
-    EMPTY_CONTEXT,
-    Entry,
-    Fragment,
-    Write,
-    dot_of,
-    is_seen,
-    union,
-)
+from coterie.crdt.core.fragment import EMPTY_CONTEXT, Entry, Fragment, Write, dot_of, is_seen
 from coterie.crdt.core.range_sync import RangeContext
 from coterie.crdt.core.values import REMOVED, unpack, unpack_all
 
@@ -48,245 +42,273 @@ from .formats import (
     decode_fragment,
     parse_dot_record,
 )
+from .old_leaf_records import OldLeafDecoder
 
 LOAD_SLICE_RECORDS = 4096
 """Number of records to decode at a time while loading. With larger slices, the temporary memory is
 not returned to the operating system.
 """
 
+WRITE_FIELD_COUNT = 4
+"""A saved write is the list `[timestamp, replica, counter, payload]`."""
+
 CORRUPTION_REMEDY = (
     "Move the data directory aside; the member will then fetch the data from other members"
 )
 
 
+@dataclass(slots=True)
 class SavedState:
     """The state of a store as decoded from its records."""
 
-    def __init__(self) -> None:
-        self.context = CausalContext()
-        self.truncated = CausalContext()
-        """The dots of the context that are not in the log."""
-        self.truncated_batches: Sequence[Span] = ()
-        """The end of each replica's most recent batch that is not in the log."""
-        self.entries: dict[bytes, Entry] = {}
-        self.extra_contexts: dict[bytes, CausalContext] = {}
-        self.log: dict[str, dict[int, bytes]] = {}
-        """The key of each logged update, by replica and counter."""
-        self.implying_writes: dict[bytes, Write] = {}
-        """The writes whose log entries have no record, because the leaf implies them. By key."""
-        self.obsolete_log_records: list[bytes] = []
-        """The keys of the log records whose dots are truncated or outside the context."""
-        self.batches: list[Span] = []
-        self.repaired: dict[bytes, list[Span]] = {}
-        """Keys whose records were incomplete, each with the dots that were missing from the log."""
-        self.ranges: dict[bytes, CausalContext] = {}
-        """The contexts of the ranges adopted during a range sync, by record key."""
-        self._range_of: dict[Dot, CausalContext] = {}
-        """The contexts of the adopted ranges, by the dots of their writes."""
-        self.keys_beyond_context: list[bytes] = []
-        """Keys with writes outside the context, because a crash interrupted a range sync."""
-        self.irregular_keys: list[bytes] = []
-        """Keys whose entries may contain removals or be empty."""
-        self._replicas: dict[str, str] = {}
-        """Interned replica names."""
-        self._contexts: dict[tuple[object, ...], CausalContext] = {}
-        """Interned extra contexts."""
+    # The causal context.
+    context: CausalContext = field(default_factory=CausalContext)
+    truncated: CausalContext = field(default_factory=CausalContext)
+    """The dots of the context that are not in the log."""
+    logged_or_truncated: CausalContext = field(default_factory=CausalContext)
+    """The dots that `log` and `truncated` account for. If the records are complete, it covers
+    `context`.
+    """
 
-    def add_range(self, name: bytes, record: bytes) -> None:
-        """Add an untrusted `range_record`. Must be called before the range's leaves are added."""
-        match unpack(record):
-            case [bytes(seen), dict(counters)]:
-                known = RangeContext(decode_fragment(seen).known)
-                self.ranges[name] = known
-                for replica, numbers in counters.items():
-                    dots = zip(repeat(replica), require_ints(numbers))
-                    self._range_of.update(dict.fromkeys(dots, known))
-            case _:
-                raise CrdtError("malformed range record")
+    # The leaves.
+    entries: dict[bytes, Entry] = field(default_factory=dict)
+    extra_contexts: dict[bytes, CausalContext] = field(default_factory=dict)
+    ranges: dict[bytes, CausalContext] = field(default_factory=dict)
+    """The contexts of the range records, by record key."""
+    keys_beyond_context: list[bytes] = field(default_factory=list)
+    """The keys with writes outside the context, because a crash interrupted a range sync."""
+    irregular_keys: list[bytes] = field(default_factory=list)
+    """The keys whose entries may contain removals or be empty."""
 
-    def add_leaves(self, keys: list[bytes], records: list[bytes]) -> None:
-        """Add the leaves stored in untrusted `records`."""
-        is_compact = [record[:1] == COMPACT_LEAF_TAG for record in records]
-        if not all(is_compact):
-            encoded_fragments = compress(zip(keys, records, strict=True), map(not_, is_compact))
-            self._add_fragment_records(dict(encoded_fragments))
-            keys = list(compress(keys, is_compact))
-            records = list(compress(records, is_compact))
-        # The tag byte is also a valid msgpack integer, so each record decodes as two values.
-        decoded = unpack_all(records, 2)
-        if decoded[::2].count(COMPACT_LEAF_TAG[0]) != len(keys):
-            raise CrdtError("malformed leaf record")
-        self._add_writes(keys, decoded[1::2])
-        # A leaf from an unfinished range sync shares the extra context of its range.
-        if self._range_of:
-            for key in keys:
-                if known := self._range_of.get(dot_of(self.entries[key][0])):
-                    self.extra_contexts[key] = known
-
-    def _add_fragment_records(self, records: Mapping[bytes, bytes]) -> None:
-        """Add the leaves whose records are whole fragments, as for concurrent writes."""
-        # A store of release 0.2.0 can consist of such records, so their usual form has a fast path.
-        plain = {key: data for key, data in records.items() if data[:1] == bytes([FORMAT])}
-        writes: dict[bytes, Any] = {}
-        for key, body in zip(plain, unpack_all(list(plain.values()), 2)[1::2], strict=True):
-            if found := _parse_legacy_leaf(key, body):
-                writes[key], shared = found
-                if shared not in self._contexts:
-                    self._contexts[shared] = decode_fragment(plain[key]).key_contexts[key].beyond
-                self.extra_contexts[key] = self._contexts[shared]
-        self._add_writes(list(writes), list(writes.values()))
-        # All other records need the general decoder.
-        for data in (data for key, data in records.items() if key not in writes):
-            for key, entry, key_context in decode_fragment(data).leaves():
-                self.entries[key], self.extra_contexts[key] = entry, key_context.beyond
-                self.irregular_keys.append(key)
-                if not is_seen(entry, self.context):
-                    self.keys_beyond_context.append(key)
-
-    def _add_writes(self, keys: list[bytes], writes: list[Any]) -> None:
-        """Add leaves that have one write each. Validation is column-wise, so the loops run in C."""
-        if not keys:
-            return
-        if set(map(type, writes)) != {list} or set(map(len, writes)) != {4}:
-            raise CrdtError("malformed leaf record")
-        stamps, names, counters, payloads = zip(*writes, strict=True)
-        if {*map(type, stamps), *map(type, counters)} != {int} or set(map(type, names)) != {str}:
-            raise CrdtError("malformed leaf record")
-        checked = StoreSchema.check_columns(keys, stamps, payloads)
-        replicas = map(self._replicas.setdefault, names, names)
-        entries = zip(zip(stamps, replicas, counters, checked, strict=True))
-        self.entries.update(zip(keys, entries, strict=True))
-        self.irregular_keys += compress(keys, map(is_, payloads, repeat(REMOVED)))
-        # Compare with the version vector first, which rules out almost all writes cheaply.
-        seen = {name: self.context.seen(name) for name in dict.fromkeys(names)}
-        later = compress(keys, map(gt, counters, map(seen.__getitem__, names)))
-        self.keys_beyond_context += [
-            key for key in later if not is_seen(self.entries[key], self.context)
-        ]
+    # The log.
+    log: dict[str, dict[int, bytes]] = field(default_factory=dict)
+    """The key of each logged update, by replica and counter."""
+    implying_writes: dict[bytes, Write] = field(default_factory=dict)
+    """The writes whose log entries have no record, because the leaf implies them. By key."""
+    obsolete_log_records: list[bytes] = field(default_factory=list)
+    """The keys of the log records whose dots are truncated or outside the context."""
+    repaired: dict[bytes, list[Span]] = field(default_factory=dict)
+    """The keys whose records must be saved again, each with the dots that need a log record."""
+    batches: list[Span] = field(default_factory=list)
+    """The batches in the log, sorted."""
+    truncated_batches: Sequence[Span] = ()
+    """The end of each replica's most recent batch that is not in the log."""
 
 
 def read_records(
-    records: Mapping[bytes, bytes], prefix: bytes, read: Callable[[bytes], Fragment]
+    records: Mapping[bytes, bytes], prefix: bytes, decode: Callable[[bytes], Fragment]
 ) -> SavedState:
-    """Decode the `records` whose keys start with `prefix`, and repair gaps in the log.
+    """Decode the `records` whose keys start with `prefix`.
 
     Args:
         records: The saved records by key.
         prefix: The prefix of this store's record keys.
-        read: Decodes a fragment that may be encoded relative to a baseline.
+        decode: Decodes a fragment that may be encoded relative to a baseline.
 
     Raises:
         CrdtError: The records are malformed.
     """
-    saved = SavedState()
-    # The dots of the context that are known to be in the log or truncated.
-    logged = CausalContext()
-    names = sorted(records)
-    prefix_length = len(prefix)
-
-    def names_of(kind: bytes) -> list[bytes]:
-        after = prefix + bytes([kind[0] + 1])
-        return names[bisect_left(names, prefix + kind) : bisect_left(names, after)]
-
-    if prefix + CONTEXT_RECORD in records:
-        saved.context.merge(read(records[prefix + CONTEXT_RECORD]).known)
-    if prefix + TRUNCATED_RECORD in records:
-        fragment = read(records[prefix + TRUNCATED_RECORD])
-        saved.truncated, saved.truncated_batches = fragment.known, fragment.batches
-        logged.merge(saved.truncated)
-    for name in names_of(LOG_RECORD):
-        replica, counter = parse_dot_record(name[prefix_length:])
-        key = records[name]
-        # A key that has a leaf record is validated together with the leaf.
-        if prefix + LEAF_RECORD + key not in records:
-            StoreSchema.check_key(key)
-        if (replica, counter) in saved.context and logged.add((replica, counter)):
-            saved.log.setdefault(replica, {})[counter] = key
-        else:
-            # When release 0.4.0 restores log entries, it includes writes outside the context.
-            saved.obsolete_log_records.append(name[prefix_length:])
-    for name in names_of(BATCH_RECORD):
-        replica, first = parse_dot_record(name[prefix_length:])
-        last = min(int.from_bytes(records[name], "big"), first + MAX_BATCH_KEYS)
-        saved.batches.append((replica, first, last))
-    for name in names_of(RANGE_RECORD):
-        saved.add_range(name[prefix_length:], records[name])
-    leaves = names_of(LEAF_RECORD)
-    for start in range(0, len(leaves), LOAD_SLICE_RECORDS):
-        chunk = leaves[start : start + LOAD_SLICE_RECORDS]
-        keys = list(map(itemgetter(slice(prefix_length + len(LEAF_RECORD), None)), chunk))
-        saved.add_leaves(keys, list(map(records.__getitem__, chunk)))
-    for key in saved.keys_beyond_context:
-        if not is_seen(
-            saved.entries[key], saved.context, saved.extra_contexts.get(key, EMPTY_CONTEXT)
-        ):
-            problem = "malformed records: a write is missing from the context"
-            raise CrdtError(f"{problem}. {CORRUPTION_REMEDY}")
-    if not logged.covers(saved.context):
-        _add_implied_log_entries(saved, logged)
-    if not logged.covers(saved.context):
-        _repair_log(saved, logged)
-    saved.batches.sort()
-    return saved
+    reader = _RecordReader(records, prefix)
+    # The log and the leaves are checked against the context, and the leaves refer to the ranges.
+    reader.read_contexts(decode)
+    reader.read_log()
+    reader.read_batches()
+    reader.read_ranges()
+    reader.read_leaves()
+    reader.check_writes_are_seen()
+    reader.add_implied_log_entries()
+    return reader.saved
 
 
-def _add_implied_log_entries(saved: SavedState, logged: CausalContext) -> None:
-    """Add the log entries that the leaves imply to `saved`, and their dots to `logged`."""
-    missing = CausalContext(saved.context.beyond(logged))
-    first_missing = {replica: low for replica, low, _ in reversed(list(missing.spans()))}
-    for key, entry in saved.entries.items():
-        if len(entry) == 1:
+class _RecordReader:
+    """Fills a `SavedState` from untrusted records, one type of record at a time."""
+
+    def __init__(self, records: Mapping[bytes, bytes], prefix: bytes) -> None:
+        self.saved = SavedState()
+        self._records = records
+        self._prefix = prefix
+        self._sorted_keys = sorted(records)
+        self._range_by_dot: dict[Dot, CausalContext] = {}
+        """The context of each range record, by the dots of the writes that share the context."""
+        self._replica_names: dict[str, str] = {}
+        """One string object for each replica, so that millions of writes can share it."""
+        self._old_leaves = OldLeafDecoder()
+
+    def _record_keys(self, record_type: bytes) -> list[bytes]:
+        """Return the sorted keys, including the prefix, of all records of `record_type`."""
+        next_type = bytes([record_type[0] + 1])
+        start = bisect_left(self._sorted_keys, self._prefix + record_type)
+        end = bisect_left(self._sorted_keys, self._prefix + next_type)
+        return self._sorted_keys[start:end]
+
+    def read_contexts(self, decode: Callable[[bytes], Fragment]) -> None:
+        """Read the causal context and the truncated dots."""
+        saved = self.saved
+        context_record = self._records.get(self._prefix + CONTEXT_RECORD)
+        if context_record is not None:
+            saved.context.merge(decode(context_record).known)
+        truncated_record = self._records.get(self._prefix + TRUNCATED_RECORD)
+        if truncated_record is not None:
+            fragment = decode(truncated_record)
+            saved.truncated = fragment.known
+            saved.truncated_batches = fragment.batches
+            saved.logged_or_truncated.merge(saved.truncated)
+
+    def read_log(self) -> None:
+        """Read the log entries that have a record of their own."""
+        saved = self.saved
+        prefix_length = len(self._prefix)
+        for record_key in self._record_keys(LOG_RECORD):
+            replica, counter = parse_dot_record(record_key[prefix_length:])
+            dot = replica, counter
+            key = self._records[record_key]
+            # A key that has a leaf record is validated together with the leaf.
+            if self._prefix + LEAF_RECORD + key not in self._records:
+                StoreSchema.check_key(key)
+            # `add` returns False for a truncated dot.
+            if dot in saved.context and saved.logged_or_truncated.add(dot):
+                saved.log.setdefault(replica, {})[counter] = key
+            else:
+                saved.obsolete_log_records.append(record_key[prefix_length:])
+
+    def read_batches(self) -> None:
+        """Read the batches. A record's key has the first dot, and its value the last counter."""
+        for record_key in self._record_keys(BATCH_RECORD):
+            replica, first = parse_dot_record(record_key.removeprefix(self._prefix))
+            last = int.from_bytes(self._records[record_key], "big")
+            # A damaged record must not make the store loop over billions of dots.
+            last = min(last, first + MAX_BATCH_KEYS)
+            self.saved.batches.append((replica, first, last))
+        self.saved.batches.sort()
+
+    def read_ranges(self) -> None:
+        """Read the extra contexts that many leaves share (see `range_record`)."""
+        for record_key in self._record_keys(RANGE_RECORD):
+            match unpack(self._records[record_key]):
+                case [bytes(encoded_context), dict(counters_by_replica)]:
+                    context = RangeContext(decode_fragment(encoded_context).known)
+                    self.saved.ranges[record_key.removeprefix(self._prefix)] = context
+                    for replica, counters in counters_by_replica.items():
+                        for counter in require_ints(counters):
+                            self._range_by_dot[replica, counter] = context
+                case _:
+                    raise CrdtError("malformed range record")
+
+    def read_leaves(self) -> None:
+        """Read the leaves. Each record is either compact, or an encoded fragment."""
+        record_keys = self._record_keys(LEAF_RECORD)
+        key_offset = len(self._prefix + LEAF_RECORD)
+        for start in range(0, len(record_keys), LOAD_SLICE_RECORDS):
+            compact_records: dict[bytes, bytes] = {}
+            fragment_records: dict[bytes, bytes] = {}
+            for record_key in record_keys[start : start + LOAD_SLICE_RECORDS]:
+                key = record_key[key_offset:]
+                record = self._records[record_key]
+                if record[:1] == COMPACT_LEAF_TAG:
+                    compact_records[key] = record
+                else:
+                    fragment_records[key] = record
+            if fragment_records:
+                self._add_fragment_records(fragment_records)
+            self._add_compact_records(compact_records)
+
+    def _add_compact_records(self, records: Mapping[bytes, bytes]) -> None:
+        """Add the leaves whose records consist of `COMPACT_LEAF_TAG` and a single write."""
+        keys = list(records)
+        # The tag byte is also a valid msgpack integer, so each record decodes as two values.
+        values = unpack_all(records.values(), 2)
+        tags = values[0::2]
+        writes = values[1::2]
+        # A record with too few or too many values would shift the tags of the following records.
+        if tags.count(COMPACT_LEAF_TAG[0]) != len(keys):
+            raise CrdtError("malformed leaf record")
+        self._add_single_writes(keys, writes)
+        # A compact record has no room for an extra context, so a range record supplies it.
+        if self._range_by_dot:
+            for key in keys:
+                (write,) = self.saved.entries[key]
+                if context := self._range_by_dot.get(dot_of(write)):
+                    self.saved.extra_contexts[key] = context
+
+    def _add_fragment_records(self, records: Mapping[bytes, bytes]) -> None:
+        """Add the leaves whose records are encoded fragments, as for concurrent writes."""
+        saved = self.saved
+        old = self._old_leaves.decode(records)
+        self._add_single_writes(list(old.writes), list(old.writes.values()))
+        saved.extra_contexts.update(old.extra_contexts)
+        for record in old.other_records:
+            for key, entry, key_context in decode_fragment(record).leaves():
+                saved.entries[key] = entry
+                saved.extra_contexts[key] = key_context.beyond
+                saved.irregular_keys.append(key)
+                if not is_seen(entry, saved.context):
+                    saved.keys_beyond_context.append(key)
+
+    def _add_single_writes(self, keys: list[bytes], writes: list[Any]) -> None:
+        """Validate the untrusted `writes`, and make each the only write of its key in `keys`."""
+        if not keys:
+            return
+        saved = self.saved
+
+        # Validate whole columns, which is much faster than validating each write.
+        if _types_of(writes) != {list} or set(map(len, writes)) != {WRITE_FIELD_COUNT}:
+            raise CrdtError("malformed leaf record")
+        stamps, replicas, counters, raw_payloads = zip(*writes, strict=True)
+        if _types_of(stamps + counters) != {int} or _types_of(replicas) != {str}:
+            raise CrdtError("malformed leaf record")
+        payloads = StoreSchema.check_columns(keys, stamps, raw_payloads)
+
+        # A slice has few distinct replicas, so look up each of them only once.
+        names = self._replica_names
+        seen_up_to: dict[str, int] = {}
+        for replica in dict.fromkeys(replicas):
+            names.setdefault(replica, replica)
+            seen_up_to[replica] = saved.context.seen(replica)
+
+        rows = zip(keys, stamps, replicas, counters, payloads, strict=True)
+        for key, stamp, replica, counter, payload in rows:
+            entry = ((stamp, names[replica], counter, payload),)
+            saved.entries[key] = entry
+            if payload is REMOVED:
+                saved.irregular_keys.append(key)
+            # The version vector covers almost all writes, which saves the call of `is_seen`.
+            if counter > seen_up_to[replica] and not is_seen(entry, saved.context):
+                saved.keys_beyond_context.append(key)
+
+    def check_writes_are_seen(self) -> None:
+        """Raise `CrdtError` unless each write is in the context, or in its key's extra context."""
+        saved = self.saved
+        for key in saved.keys_beyond_context:
+            extra = saved.extra_contexts.get(key, EMPTY_CONTEXT)
+            if not is_seen(saved.entries[key], saved.context, extra):
+                problem = "malformed records: a write is missing from the context"
+                raise CrdtError(f"{problem}. {CORRUPTION_REMEDY}")
+
+    def add_implied_log_entries(self) -> None:
+        """Add the log entries that have no record, because a leaf with one write implies them."""
+        saved = self.saved
+        if saved.logged_or_truncated.covers(saved.context):
+            return
+        missing = CausalContext(saved.context.beyond(saved.logged_or_truncated))
+        # Most writes were truncated long ago. Comparing counters rules them out cheaply.
+        first_missing: dict[str, int] = {}
+        for replica, low, _ in missing.spans():
+            first_missing.setdefault(replica, low)
+        for key, entry in saved.entries.items():
+            if len(entry) != 1:
+                continue
             _, replica, counter, _ = entry[0]
             if counter >= first_missing.get(replica, MAX_COUNTER) and (replica, counter) in missing:
                 saved.log.setdefault(replica, {})[counter] = key
                 saved.implying_writes[key] = entry[0]
-    for replica, low, high in missing.spans():
-        log = saved.log.get(replica, {})
-        if all(map(log.__contains__, range(low, high + 1))):
-            logged.add_span(replica, low, high)
+        # Account for the new entries span by span, which is much faster than dot by dot.
+        for replica, low, high in missing.spans():
+            log = saved.log.get(replica, {})
+            is_span_complete = all(map(log.__contains__, range(low, high + 1)))
+            if is_span_complete:
+                saved.logged_or_truncated.add_span(replica, low, high)
 
 
-def _repair_log(saved: SavedState, logged: CausalContext) -> None:
-    """Repair a state whose context has dots that are neither logged nor truncated.
-
-    Releases up to 0.1 could omit a dot's log record if Ctrl-C interrupted a write. Unless a live
-    write reveals the dot's key, the dot is treated as unseen, so that other members resend it if
-    they have it. The dot is also added to the extra context of every logged key. Otherwise a write
-    that was replaced locally could be resurrected.
-    """
-    for write in saved.implying_writes.values():
-        logged.add(dot_of(write))
-    for key, entry in saved.entries.items():
-        for _, replica, counter, _ in entry:
-            if logged.add((replica, counter)):
-                saved.log.setdefault(replica, {})[counter] = key
-                saved.repaired.setdefault(key, []).append((replica, counter, counter))
-    lost = CausalContext(saved.context.beyond(logged))
-    context = saved.context.common(logged)
-    saved.context = context
-    saved.keys_beyond_context = [
-        key for key, entry in saved.entries.items() if not is_seen(entry, context)
-    ]
-    for key in {key: None for log in saved.log.values() for key in log.values()}:
-        saved.extra_contexts[key] = union(saved.extra_contexts.get(key, EMPTY_CONTEXT), lost)
-        saved.repaired.setdefault(key, [])
-
-
-def _parse_legacy_leaf(key: bytes, body: Any) -> tuple[list[Any], tuple[object, ...]] | None:
-    """Parse a leaf record that has one write and its own context, without the general decoder.
-
-    In release 0.2.0, a joining member saved every leaf in this form.
-
-    Returns:
-        The write and a hashable form of its context, or None for any other kind of record.
-    """
-    # `core/codec.py` describes the fields of an encoded fragment.
-    match body:
-        case [0, [*names], False, seen, live, _, [stamp], payloads, [key_context]] if seen == live:
-            match live, key_context:
-                case [int(index), counter, 0], [bytes(context_key), [], [*spans]]:
-                    if context_key == key and 0 <= index < len(names):
-                        require({*map(type, names), *map(type, spans)} <= {str, int})
-                        (payload,) = unpack_payloads(payloads, 1)
-                        return [stamp, names[index], counter, payload], (*names, *spans)
-    return None
+def _types_of(column: Sequence[object]) -> set[type]:
+    """Return the exact types of the items in `column`. A `bool` thus does not pass as an `int`."""
+    return set(map(type, column))
