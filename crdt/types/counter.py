@@ -3,9 +3,6 @@
 The totals of a part only grow, so concurrent payloads merge by element-wise maximum. A part is
 named after its replica, except that a `PNCounter` in a cluster has one part per lane (see
 `core/lanes.py`).
-
-Releases up to 0.3.0 instead added the totals of an exited replica to the part of a running one. A
-`TakeoverMark` on the old part records this, so that the amount is not counted twice.
 """
 
 from __future__ import annotations
@@ -13,10 +10,10 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Hashable, Iterable, Mapping
 from functools import partial
+from typing import ClassVar
 
 from coterie.crdt.core.errors import CrdtError, OutOfRange
 from coterie.crdt.core.fragment import Entry
-from coterie.crdt.core.lanes import SEPARATOR
 from coterie.crdt.core.schema import Kind
 
 from .replicated import Replicated
@@ -31,8 +28,10 @@ MAX_UNCACHED_PARTS = 8
 """Maximum number of parts that a read adds up. A counter with more parts caches its sums."""
 
 VALUE = 0
+"""The name of the sum that is the counter's value."""
+
 MAGNITUDE = 1
-"""The names of two sums: the value, and the total of increments plus decrements."""
+"""The name of the sum of all increments plus all decrements, which serves the overflow check."""
 
 Terms = Iterable[tuple[Hashable, int]]
 """One part's contributions to its counter's sums, as (name of the sum, amount) pairs."""
@@ -56,7 +55,7 @@ def check_total(*totals: int) -> None:
 class Sums:
     """Cached sums over the parts of one counter, updated incrementally as parts change."""
 
-    __slots__ = ("_entries", "_kind", "_parts", "_prefix_length", "marked", "taken_over", "totals")
+    __slots__ = ("_entries", "_kind", "_parts", "_prefix_length", "totals")
 
     def __init__(self, kind: type[Counter], entries: Mapping[bytes, Entry], prefix: bytes) -> None:
         self._kind = kind
@@ -65,10 +64,6 @@ class Sums:
         self._parts: dict[bytes, Entry] = {}
         """The visible parts, in exactly the state that `totals` includes."""
         self.totals: dict[Hashable, int] = {VALUE: 0, MAGNITUDE: 0}
-        self.marked: dict[bytes, None] = {}
-        """The keys of the parts that have takeover marks (see `pncounter.py`)."""
-        self.taken_over: int | None = 0
-        """The amount of the marked parts that is also counted elsewhere, or None if stale."""
 
     def __len__(self) -> int:
         return len(self._parts)
@@ -88,18 +83,14 @@ class Sums:
             if entry:
                 for sum_name, amount in kind._terms(name, entry):
                     totals[sum_name] = totals.get(sum_name, 0) + sign * amount
-        # Takeover marks refer only to parts named after a replica, never to parts in a lane.
-        if key in self.marked or (self.marked and SEPARATOR not in name):
-            self.marked.pop(key, None)
-            self.taken_over = None
-        if after and kind._has_takeover_mark(after):
-            self.marked[key] = self.taken_over = None
 
 
 class Counter(Replicated):
     """Base class of the counters, whose value is a sum over parts."""
 
     __slots__ = ("_magnitude_cache", "_own_key_cache")
+
+    _sums_type: ClassVar[type[Sums]] = Sums
 
     def _clear_caches(self) -> None:
         super()._clear_caches()
@@ -123,11 +114,6 @@ class Counter(Replicated):
     def _terms(name: bytes, entry: Entry) -> Terms:
         """Return the contributions of the part called `name` to the counter's sums."""
 
-    @staticmethod
-    def _has_takeover_mark(entry: Entry) -> bool:  # noqa: ARG004
-        """Return whether a part has a takeover mark, which only a `PNCounter` can have."""
-        return False
-
     def _parts(self) -> Sums | list[bytes]:
         """Return the cached sums, or the keys of the parts if there are only a few."""
         if self._name_prefix in self._kernel.timed_names:
@@ -135,7 +121,7 @@ class Counter(Replicated):
         kernel = self._kernel
         if not self._prefix and len(kernel.entries) <= MAX_UNCACHED_PARTS:
             return list(kernel.entries)
-        make = partial(Sums, type(self), kernel.entries, self._prefix)
+        make = partial(self._sums_type, type(self), kernel.entries, self._prefix)
         return kernel.key_index.aggregate(self._prefix, make, MAX_UNCACHED_PARTS)
 
     def _sum(self, sum_name: Hashable) -> int:

@@ -11,10 +11,10 @@ new replica, so the writer is instead a lane. A restart therefore adds no part.
 
 The kernel's `lanes` is None outside a cluster. A counter with many parts caches their `Sums`.
 
-**Takeover marks.** Releases up to 0.3.0 folded the parts of exited replicas into the part of a
-running replica, and marked each folded part with the range of totals that it was moved to. These
-marks are no longer written, but stored marks are still honored: a marked part contributes its
-remainder, minus the amount that is visible in those ranges.
+All types share the merge, `Kernel.join` in `crdt/core/kernel.py`, to which this type adds only the
+rule that concurrent writes of a part are read as their element-wise maximum (`_merge_parts`).
+
+A part from release 0.3.0 or earlier may have marks after its totals (see `takeover_marks.py`).
 
 Reference: Baquero, Almeida, Lerche, "The problem with embedded CRDT counters and a solution"
 (2016).
@@ -29,6 +29,7 @@ from coterie.crdt.core.fragment import PAYLOAD, Entry, Payload
 from coterie.crdt.core.keys import after_prefix
 from coterie.crdt.core.mutation_lock import value_mutator
 
+from . import takeover_marks
 from .counter import (
     MAGNITUDE,
     MAX_COUNTER_TOTAL,
@@ -40,22 +41,15 @@ from .counter import (
     check_total,
 )
 from .replicated import Delta
+from .takeover_marks import UNMARKED_LENGTH, SumsWithMarks
 
 Part = tuple[Any, ...]
-"""A `PNCounter` payload: (increments, decrements, increments reset, decrements reset). A part that
-was taken over has a fifth item, a tuple of `TakeoverMark` values.
+"""A `PNCounter` payload: (increments, decrements, increments reset, decrements reset). Only a
+part with takeover marks is longer than `UNMARKED_LENGTH`.
 """
 
-UP, DOWN, UP_RESET, DOWN_RESET, TAKEOVERS = range(5)
+UP, DOWN, UP_RESET, DOWN_RESET = range(4)
 """The fields of a `Part`, which is a plain tuple because every update creates one."""
-
-UNMARKED_LENGTH = 4
-"""The length of a `Part` without takeover marks."""
-
-TakeoverMark = tuple[str, int, int, int, int]
-"""Where a part was moved to: (new owner, the owner's increments before the takeover, increments
-moved, the owner's decrements before the takeover, decrements moved).
-"""
 
 
 class PNCounter(Counter):
@@ -73,6 +67,7 @@ class PNCounter(Counter):
     KIND = 2
     NAME = "counter"
     __slots__ = ()
+    _sums_type = SumsWithMarks
 
     @value_mutator()
     def increment(self, n: int = 1) -> Delta:
@@ -106,53 +101,32 @@ class PNCounter(Counter):
     def value(self) -> int:
         """The sum of the updates that no reset has seen."""
         parts = self._parts()
-        entries = self._kernel.entries
         if isinstance(parts, Sums):
-            if parts.taken_over is None:
-                marked = filter(
-                    self._has_takeover_mark, [entries.get(key, ()) for key in list(parts.marked)]
-                )
-                parts.taken_over = sum(map(self._counted_elsewhere, map(_merge_parts, marked)))
-            return parts.totals[VALUE] - parts.taken_over
+            assert isinstance(parts, SumsWithMarks)
+            return parts.value()
+        entries = self._kernel.entries
         value = 0
         for key in parts:
             entry = entries.get(key, ())
             part = entry[0][PAYLOAD] if len(entry) == 1 else _merge_parts(entry)
             value += part[UP] - part[UP_RESET] - part[DOWN] + part[DOWN_RESET]
             if len(part) > UNMARKED_LENGTH:
-                value -= self._counted_elsewhere(part)
+                value -= takeover_marks.counted_twice(entry, entries, self._prefix)
         return value
 
-    def _counted_elsewhere(self, part: Part) -> int:
-        """Return how much of `part` is already counted by the replicas that took it over."""
-        counted = 0
-        for replica, up_from, up_by, down_from, down_by in part[TAKEOVERS]:
-            up, down, up_reset, down_reset, *_ = _merge_parts(self._entry(replica.encode()))
-            counted += max(0, min(up, up_from + up_by) - max(up_reset, up_from))
-            counted -= max(0, min(down, down_from + down_by) - max(down_reset, down_from))
-        return counted
-
-    @staticmethod
-    def _has_takeover_mark(entry: Entry) -> bool:
-        return any(len(write[PAYLOAD]) > UNMARKED_LENGTH for write in entry)
-
     def _own_key(self) -> bytes:
-        """Return the key of the part that this replica increments.
-
-        Parts with a takeover mark are skipped, because a member running release 0.3.0 has already
-        added them to its own part.
-        """
+        """Return the key of the part that this replica increments, which is never a marked part."""
         kernel = self._kernel
-        lanes = self._kernel.lanes
+        lanes = kernel.lanes
         if lanes is None:
             key = self._prefix + self.replica.encode()
-            while self._has_takeover_mark(kernel.entries.get(key, ())):
+            while takeover_marks.is_marked(kernel.entries.get(key, ())):
                 key += b"+"
             return key
         lanes.last_used_lane = lanes.lane
         lane_prefix = self._prefix + lanes.prefix()
         for key in kernel.key_index.list_range(lane_prefix, after_prefix(lane_prefix)):
-            if not self._has_takeover_mark(kernel.entries[key]):
+            if not takeover_marks.is_marked(kernel.entries[key]):
                 return key
         key = self._prefix + lanes.new_part()
         lanes.on_part_created(key)
@@ -164,8 +138,9 @@ class PNCounter(Counter):
         if not entry or not self.is_visible(entry):
             return
         target = self._own_key()
-        parts = _merge_parts(entry), _merge_parts(self._kernel.entries.get(target, ()))
-        totals = tuple(first + second for first, second in zip(*parts, strict=True))
+        moved = _merge_parts(entry)
+        existing = _merge_parts(self._kernel.entries.get(target, ()))
+        totals = tuple(first + second for first, second in zip(moved, existing, strict=True))
         if max(totals) <= MAX_COUNTER_TOTAL:
             self._kernel.write_many([(target, totals, 0)], [key], as_batch=True)
 
@@ -178,10 +153,9 @@ class PNCounter(Counter):
     @classmethod
     def check_payload(cls, payload: Payload) -> Payload:
         """Validate an untrusted `Part`. The amounts that were reset must not exceed the totals."""
-        takeovers: Any = ()
         if type(payload) is list and len(payload) == UNMARKED_LENGTH + 1:
-            *payload, takeovers = payload
-            takeovers = _check_takeover_marks(takeovers)
+            marks = takeover_marks.check(payload[-1])
+            return (*cls.check_payload(payload[:-1]), marks)
         if not (
             type(payload) is list
             and list(map(type, payload)) == [int] * UNMARKED_LENGTH
@@ -189,7 +163,7 @@ class PNCounter(Counter):
             and 0 <= payload[DOWN_RESET] <= payload[DOWN] <= MAX_COUNTER_TOTAL
         ):
             raise CrdtError("malformed counter")
-        return (*payload, takeovers) if takeovers else tuple(payload)
+        return tuple(payload)
 
     @classmethod
     def is_visible(cls, entry: Entry) -> bool:
@@ -202,7 +176,6 @@ class PNCounter(Counter):
     def tombstone_for(cls, entry: Entry) -> Payload:
         """Return a payload that marks the entire part as reset, so only later updates count."""
         up, down, *_ = _merge_parts(entry)
-        # Takeover marks can be dropped, because the same change resets the parts they refer to.
         return up, down, up, down
 
     def _add(self, up: int, down: int) -> Delta:
@@ -253,22 +226,7 @@ def reset_total(entry: Entry) -> int:
 def _merge_parts(entry: Entry) -> Part:
     """Merge the concurrent payloads of a part. Totals only grow, so the maximum is the latest."""
     parts = [payload for _, _, _, payload in entry]
-    totals = tuple(map(max, zip((0, 0, 0, 0), *(part[:TAKEOVERS] for part in parts), strict=True)))
-    takeovers = {mark for part in parts for marks in part[TAKEOVERS:] for mark in marks}
-    return (*totals, tuple(sorted(takeovers))) if takeovers else totals
-
-
-def _check_takeover_marks(takeovers: Any) -> tuple[TakeoverMark, ...]:
-    """Validate untrusted takeover marks. Raises `CrdtError` if they are malformed."""
-    if type(takeovers) is not list or not takeovers:
-        raise CrdtError("malformed counter: expected a non-empty list of takeover marks")
-    for takeover in takeovers:
-        owner, *totals = takeover if type(takeover) is list and takeover else [None]
-        if type(owner) is not str or not owner or len(totals) != 4:
-            raise CrdtError("malformed counter: invalid takeover mark")
-        if not all(type(total) is int and 0 <= total <= MAX_COUNTER_TOTAL for total in totals):
-            raise CrdtError("malformed counter: takeover mark out of range")
-    marks = [tuple(takeover) for takeover in takeovers]
-    if marks != sorted(set(marks)):
-        raise CrdtError("malformed counter: takeover marks out of order")
-    return tuple(marks)
+    # The zeros stand in for a part without writes, and make `zip` stop after the four totals.
+    totals = tuple(map(max, zip((0, 0, 0, 0), *parts, strict=False)))
+    marks = takeover_marks.merge(entry)
+    return (*totals, marks) if marks else totals
