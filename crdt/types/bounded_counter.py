@@ -12,6 +12,9 @@ The only exception to the single writer is `inherit`, which writes the part of a
 
 In a cluster, a row also records which of the transferred rights are on loan (`loans.py`).
 
+All types share the merge, `Kernel.join` in `crdt/core/kernel.py`, to which this type adds only the
+rule that concurrent writes of a row are read as one row with the greatest totals (`_merge_rows`).
+
 Reference: Balegas et al., "Extending eventually consistent cloud databases for enforcing numeric
 invariants" (2015).
 """

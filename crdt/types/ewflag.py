@@ -1,4 +1,8 @@
-"""An enable-wins flag: an observed-remove set whose only element is stored under the empty key."""
+"""An enable-wins flag: an observed-remove set whose only element is stored under the empty key.
+
+All types share the merge, `Kernel.join` in `crdt/core/kernel.py`, to which this type adds only the
+rule that the flag is enabled while any write survives.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 The base class keeps two sums of the `_terms` of the parts: `VALUE`, and `MAGNITUDE`, which counts
 both increments and decrements and serves the overflow check. The two are equal for this type.
+
+All types share the merge, `Kernel.join` in `crdt/core/kernel.py`, to which this type adds only the
+rule that a read sums the greatest total of each part.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Each entry is one leaf, and resolves concurrent writes like a register (see `lwwregister.py`). A
 delete is an ordinary write with the payload `DELETED`, and remains as a tombstone until it is
 garbage-collected.
+
+All types share the merge, `Kernel.join` in `crdt/core/kernel.py`, to which this type adds only the
+rule that a read returns the latest of an entry's surviving writes.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ and concurrent writes coexist. A read returns only the write with the greatest
 the merge would make the result depend on the merge order, because a map can remove the register,
 and a removal affects only the writes it has seen.
 
+All types share the merge, `Kernel.join` in `crdt/core/kernel.py`, to which this type adds only the
+rule that a read returns the latest of the surviving writes.
+
 Reference: Shapiro et al., "A comprehensive study of convergent and commutative replicated data
 types" (2011), section 3.2.
 """

@@ -3,6 +3,9 @@
 The register has a single leaf whose payload is the value. A write replaces the writes it has seen.
 Concurrent writes coexist, and a read returns all of them.
 
+All types share the merge, `Kernel.join` in `crdt/core/kernel.py`, to which this type adds no rule
+of its own: a read returns the values of all surviving writes.
+
 Reference: Preguiça et al., "Dotted version vectors" (2012).
 """
 

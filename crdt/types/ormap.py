@@ -8,6 +8,9 @@ Deleting a key removes the observed writes of every leaf below it. A concurrent 
 because the delete has not seen it, but the older data around it does not come back. A deleted
 counter leaves a tombstone, which separates the deleted amount from later increments.
 
+All types share the merge, `Kernel.join` in `crdt/core/kernel.py`, to which this type adds only the
+paths in its keys, so that a single join merges all nested values.
+
 Reference: Almeida, Shoker, Baquero, "Delta state replicated data types" (2018), section 7.4.
 """
 

@@ -4,6 +4,9 @@ Each element is a leaf whose key is the encoded element and which needs no paylo
 the dots it has seen with a new dot, and a remove drops them. An add therefore survives any remove
 that has not seen it.
 
+All types share the merge, `Kernel.join` in `crdt/core/kernel.py`, to which this type adds only the
+rule that an element is in the set while any of its adds survives.
+
 References: Bieniusa et al., "An optimized conflict-free replicated set" (2012); Almeida, Shoker,
 Baquero, "Delta state replicated data types" (2018), section 7.3.
 """

@@ -11,6 +11,9 @@ therefore results in the same write.
 
 Unlike in `LWWMap`, the write with the greatest timestamp decides even after it has expired. A shard
 replica can accept a write without having seen the previous value, and that value must not reappear.
+
+All types share the merge, `Kernel.join` in `crdt/core/kernel.py`, to which this type adds the
+reconstruction of the sender's full state before the join.
 """
 
 from __future__ import annotations
