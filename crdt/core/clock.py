@@ -127,7 +127,10 @@ class HybridClock:
         if not stamps or (latest := max(stamps)) <= self._last:
             return
         bound = self._max_accepted_stamp(self._now())
-        for stamp in stamps if latest > bound else (latest,):
+        if latest <= bound:
+            # In the common case, no timestamp is too far ahead, so only the latest matters.
+            stamps = (latest,)
+        for stamp in stamps:
             if stamp > bound:
                 self.drifted += 1
             elif stamp > self._last:

@@ -135,7 +135,10 @@ def _encode_columns(
         order = sorted(range(len(writes)), key=counters.__getitem__)
         order.sort(key=replicas.__getitem__)
         reorder: Callable[[Any], Any] = itemgetter(*order)
-        keys, writes, replicas, counters = map(reorder, (keys, writes, replicas, counters))
+        keys = reorder(keys)
+        writes = reorder(writes)
+        replicas = reorder(replicas)
+        counters = reorder(counters)
     stamps = [write[STAMP] for write in writes]
     payloads = [write[PAYLOAD] for write in writes]
     live = _encode_live_dots(replicas, counters, indexes)

@@ -163,6 +163,7 @@ class CausalContext:
             joined = other.copy()
             for span in self.beyond(other):
                 joined.add_span(*span)
+            # The vector is relative to the baseline, so an interrupt must not separate the two.
             self._baseline, self._vector = joined._baseline, joined._vector
             self._early = joined._early
             return True

@@ -341,7 +341,9 @@ class KeyIndex:
                 return index
         index = self._check_out()
         if index.backlog is None or len(index.backlog) * REBUILD_RATIO > len(all_keys):
-            index.names, index.aggregates, index.prefix_lengths = None, {}, frozenset()
+            index.names = None
+            index.aggregates = {}
+            index.prefix_lengths = frozenset()
             index.keys = SortedList(filter(self._is_visible, list(all_keys)))
         else:
             self._update_keys(index, index.backlog)

@@ -39,8 +39,10 @@ REMOVED = msgpack.ExtType(1, b"")
 """Sentinel payload of a removal that a store retains next to the key's live writes."""
 
 EXPIRING_EXT_CODE = 2
+"""The msgpack extension code of an expiring payload."""
+
 EXPIRY_BYTES = 6
-"""The msgpack extension code of an expiring payload, and the size of its expiry time field."""
+"""The size of the expiry time field in an expiring payload."""
 
 _new_extension = partial(tuple.__new__, msgpack.ExtType)
 """Creates an `ExtType` from a pair, without the constructor's validation, which costs far more."""

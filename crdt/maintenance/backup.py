@@ -91,7 +91,8 @@ class Backup:
                 self._pending = list(store.hashes.invisible)
             return True
         if not self._pending and len(self._changed) > SNAPSHOT_SLICE_KEYS:
-            self._pending, self._changed = list(self._changed), {}
+            self._pending = list(self._changed)
+            self._changed = {}
         if self._pending:
             self._copy_late(self._pending[-SNAPSHOT_SLICE_KEYS:])
             del self._pending[-SNAPSHOT_SLICE_KEYS:]

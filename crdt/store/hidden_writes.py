@@ -46,7 +46,9 @@ def bounds_of(writes: Iterable[Write]) -> dict[str, int]:
     for _, replica, counter, _ in writes:
         if counter > latest.get(replica, 0):
             latest[replica] = counter
-    return {original_replica(name): latest[name] for name in sorted(latest, key=latest.__getitem__)}
+    # Several names can stand for one replica. The highest counter comes last, and so it wins.
+    ascending = sorted(latest, key=latest.__getitem__)
+    return {original_replica(name): latest[name] for name in ascending}
 
 
 @dataclass(slots=True)
@@ -140,7 +142,9 @@ class HiddenWrites:
         elif not bounds and not name.keys:
             del self.names[prefix]
         elif name.bounds != bounds:
-            name.pending, name.bounds = self._keys_of(prefix), bounds
+            # The bounds come last, so that a call after an interrupt queues the keys again.
+            name.pending = self._keys_of(prefix)
+            name.bounds = bounds
 
     def advance(self, prefix: bytes, max_keys: int | None = None) -> int:
         """Hide or reveal up to `max_keys` pending keys of a name, and return their number."""

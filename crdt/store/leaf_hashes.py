@@ -32,8 +32,9 @@ from coterie.crdt.core.kernel import Kernel
 from coterie.crdt.core.values import packable
 
 SIZE_BITS = 32
-SIZE_MASK = 2**SIZE_BITS - 1
 """A cached hash holds the encoded size of its leaf in the low `SIZE_BITS` bits."""
+
+SIZE_MASK = 2**SIZE_BITS - 1
 
 HASH_BITS = 128
 

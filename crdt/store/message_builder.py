@@ -141,8 +141,11 @@ class MessageBuilder:
             for key in keys
             if key in self._log.batches
         }
-        groups, batches_by_key = self._log.batches.group_keys(batched) if batched else ([], {})
-        return [[key] for key in keys if key not in batched] + groups, batches_by_key
+        single_keys = [[key] for key in keys if key not in batched]
+        if not batched:
+            return single_keys, {}
+        groups, batches_by_key = self._log.batches.group_keys(batched)
+        return single_keys + groups, batches_by_key
 
     def _gather_leaves(
         self, keys: Sequence[bytes], dots_by_key: KeysToSend

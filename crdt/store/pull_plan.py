@@ -48,7 +48,7 @@ class PullPlan:
         self._first_dots: dict[bytes, Dot] = {}
         """The first scanned dot of each key. Most keys of an import have no other."""
         self._other_dots: dict[bytes, list[Dot]] = {}
-        self._unscanned = [*context.beyond(peer_context)][::-1]
+        self._unscanned = list(context.beyond(peer_context))[::-1]
         """The initially missing dots that `advance` has yet to scan, last first."""
         self._delivered_batches = peer_context.copy()
         """Contains every batch that the peer has, or will have once the sent keys arrive."""
@@ -71,7 +71,8 @@ class PullPlan:
             if low + count <= high:
                 self._unscanned.append((replica, low + count, high))
         if self._unscanned and not self._remaining_dots:
-            self._unscanned, self.is_exhaustive = [], False
+            self.is_exhaustive = False
+            self._unscanned = []
         return bool(self._unscanned)
 
     def update(self, context: CausalContext) -> None:
@@ -97,7 +98,8 @@ class PullPlan:
             elif key in first_dots:
                 self._other_dots.setdefault(key, []).append((replica, counter))
             else:
-                first_dots[key], new_keys[key] = (replica, counter), None
+                first_dots[key] = replica, counter
+                new_keys[key] = None
         self._scanned.add_span(replica, low, high)
         return new_keys
 

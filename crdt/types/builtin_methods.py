@@ -101,7 +101,7 @@ class DictMethods(MutableMapping[StoredKey, V]):
     __copy__ = copy
 
     def __reversed__(self) -> Iterator[StoredKey]:
-        return iter([*self][::-1])
+        return reversed(list(self))
 
     def __or__(self, other: Mapping[StoredKey, V]) -> dict[StoredKey, V]:
         if not isinstance(other, Mapping):
@@ -216,9 +216,12 @@ class SetMethods(MutableSet[Value]):
 
     __copy__ = copy
     __le__ = _operator(issubset)
-    __or__ = __ror__ = _operator(union)
-    __and__ = __rand__ = _operator(intersection)
-    __xor__ = __rxor__ = _operator(symmetric_difference)
+    __or__ = _operator(union)
+    __ror__ = _operator(union)
+    __and__ = _operator(intersection)
+    __rand__ = _operator(intersection)
+    __xor__ = _operator(symmetric_difference)
+    __rxor__ = _operator(symmetric_difference)
     __sub__ = _operator(difference)
     __rsub__ = _operator(_missing)
 

@@ -127,7 +127,8 @@ class Replicated(Schema, ABC):
         view._prefix = prefix
         view._name_prefix = prefix[: root[1] - 1]
         view._root = root
-        view._lock = view._outermost = None
+        view._lock = None
+        view._outermost = None
         view._clear_caches()
         return view
 
@@ -358,7 +359,8 @@ class Replicated(Schema, ABC):
         # The join reads a clock, but the source of `clock` may be an object that is still loading.
         Replicated.__init__(clone, name_for_copy(replica), clock=HybridClock(lambda: 0))
         clone._kernel.join(decode(data, {cls.KIND: cls})[1])
-        clone._kernel.clock = clone._kernel.expiries._clock = clock
+        clone._kernel.clock = clock
+        clone._kernel.expiries._clock = clock
         return clone
 
     def __copy__(self) -> Any:
