@@ -69,7 +69,7 @@ def test_member_that_lacks_only_shards_is_not_ready_for_a_backup(path):
         fill(nodes, "m", ENTRIES)
         on_peer(nodes[0], wait_for_shards)
         for sharded in (True, False):
-            with pytest.raises(CallTimeout, match="some shards have too few replicas"):
+            with pytest.raises(CallTimeout, match="shards lack copies"):
                 nodes[0].backup(path, sharded=sharded)
         nodes[0].backup(path, allow_unready=True)
     with member("c") as node:
