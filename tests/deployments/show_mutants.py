@@ -178,7 +178,7 @@ SCENARIO_MUTANTS = {
         ),
         "majority-resumes-quota": Bug(
             "gossip.coordination.quota_resumption:QuotaResumption._on_agreed",
-            "not self._agreed.keys() >= {*record.acceptors}",
+            "not self._agreed.keys() >= set(record.acceptors)",
             "2 * len(self._agreed) <= len(record.acceptors)",
         ),
     },
