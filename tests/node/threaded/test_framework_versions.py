@@ -130,11 +130,12 @@ if "initializer" in sys.argv and multiprocessing.current_process().name != "Main
 FORK_SERVER = """
 import multiprocessing
 
-context = multiprocessing.get_context("forkserver")
-context.set_forkserver_preload(["preloaded"])
-child = context.Process(target=int)
-child.start()
-child.join()
+if __name__ == "__main__":
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(["preloaded"])
+    child = context.Process(target=int)
+    child.start()
+    child.join()
 """
 
 PRELOADED = """
