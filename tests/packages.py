@@ -79,6 +79,9 @@ def pytest_pycollect_makemodule(module_path, parent):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item):
-    __tracebackhide__ = True
     for mark in item.iter_markers("needs_packages"):
-        need_packages(item.config, *mark.args)
+        try:
+            need_packages(item.config, *mark.args)
+        except pytest.skip.Exception as skipped:
+            # pytest lists a skip under the file of the test only if a mark has caused the skip.
+            item.add_marker(pytest.mark.skip(reason=skipped.msg))

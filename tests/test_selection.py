@@ -78,7 +78,8 @@ def test_bare_command_collects_only_the_fast_tier(run_pytest, tmp_path):
         (["tests"], {"quick", "slow", "listed", "listed_nowhere"}),
         (["-k", "nowhere or long"], {"listed_nowhere"}),
         (["tests/core/test_core.py::test_long"], {"long"}),
-        (["-m", "not fast"], {"slow", "long", "listed_nowhere"}),
+        (["-m", "not fast and not long"], {"slow", "listed_nowhere"}),
+        (["-m", "long"], {"long"}),
         (["-m", "", "tests/core"], {"quick", "slow", "long"}),
     ],
 )

@@ -196,6 +196,7 @@ def test_value_of_a_store_is_refused(duplicate):
         duplicate(Store("a", HybridClock()).open("visits", PNCounter))
 
 
+@pytest.mark.needs_packages("pydantic")
 @both_ways
 def test_value_of_a_node_is_refused_but_its_forks_and_deltas_are_not(duplicate):
     with BlockingNode(Config(name="a", secret="s" * 40, bind="127.0.0.1:0")) as node:
