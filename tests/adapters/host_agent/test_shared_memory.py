@@ -201,7 +201,16 @@ def test_worker_gets_no_wrong_value(host, check):
 
 
 BUGS = {
-    "no withdrawal": (race, "            withdraw(store_key)", "            pass"),
+    "no withdrawal": (
+        read_after_each_change,
+        "            withdraw(store_key)",
+        "            pass",
+    ),
+    "no withdrawal in a race": (
+        lambda host, bug: race(host, bug, rounds=10),
+        "            withdraw(store_key)",
+        "            pass",
+    ),
     "no comparison of keys": (race, "not str.__eq__(own_key, key)", "False"),
     "no validation": (
         lambda host, bug: race(host, bug, SLOW_COPY, rounds=40),
