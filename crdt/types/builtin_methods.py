@@ -101,7 +101,8 @@ class DictMethods(MutableMapping[StoredKey, V]):
     __copy__ = copy
 
     def __reversed__(self) -> Iterator[StoredKey]:
-        return reversed(list(self))
+        keys: list[StoredKey] = list(self)
+        return reversed(keys)
 
     def __or__(self, other: Mapping[StoredKey, V]) -> dict[StoredKey, V]:
         if not isinstance(other, Mapping):
