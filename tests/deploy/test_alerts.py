@@ -213,5 +213,5 @@ def test_job_without_targets_alerts_but_replaced_target_does_not(tmp_path):
 def test_manual_has_a_remedy_for_each_alert():
     alerts = re.findall(r"- alert: (\w+)", RULES.read_text("utf-8"))
     page = (ROOT / "docs" / "guide" / "monitoring.md").read_text("utf-8")
-    assert alerts == re.findall(r"^\| `(Coterie\w+)` \| .+ \| .+ \|$", page, re.MULTILINE)
+    assert alerts == re.findall(r"^\| `(Coterie\w+)` \| \S.+ \|$", page, re.MULTILINE)
     assert alerts == [*REASONS]

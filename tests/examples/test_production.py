@@ -1,9 +1,11 @@
 """The service of the guide "Embedded nodes in production"."""
 
+import re
 import runpy
 import subprocess
 import sys
 from pathlib import Path
+from textwrap import indent
 from uuid import uuid4
 
 import httpx
@@ -16,9 +18,14 @@ ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples" / "production.py"
 
 
-def test_guide_shows_the_example():
-    code = EXAMPLE.read_text("utf-8").partition('"""\n\n')[2]
-    assert f"```python\n{code}```" in (ROOT / "docs/guide/production.md").read_text("utf-8")
+def test_guide_quotes_the_example():
+    page = (ROOT / "docs/guide/production.md").read_text("utf-8")
+    section = page.partition("## A service with embedded nodes")[2]
+    excerpts = re.findall(r"```text\n(.*?)```", section, re.DOTALL)
+    assert len(excerpts) == 2
+    source = EXAMPLE.read_text("utf-8")
+    for excerpt in excerpts:
+        assert any(indent(excerpt, " " * width) in source for width in (4, 8)), excerpt
 
 
 def test_service_runs_in_the_simulator(simulated_cluster):

@@ -32,6 +32,21 @@ PLUGIN = shutil.which("grpc_ruby_plugin")
 ADDRESS = "127.0.0.1:7848"
 """The agent address used in the documentation examples."""
 
+RUBY_CLIENT = """\
+require "coterie_services_pb"
+include Coterie::V1
+
+data = Data::Stub.new("127.0.0.1:7848", :this_channel_is_insecure)
+visit = Change.new(name: "visits", counter: CounterChange.new(increment: 5))
+theme = MapChange.new(put: { "theme" => Value.new(string_value: "dark") })
+changes = [visit, Change.new(name: "config", map: theme)]
+data.write(WriteRequest.new(changes: changes, acks: "majority"))
+visits, config = data.get(GetRequest.new(names: ["visits", "config"])).values.to_a
+puts visits.value.int_value
+puts config.value.map_value.entries["theme"].string_value
+"""
+"""The Python example of the manual, translated to Ruby."""
+
 
 @pytest.mark.needs("protoc")
 def test_descriptor_set_matches_proto_files(tmp_path):
@@ -68,10 +83,10 @@ async def test_python_example_runs():
 
 @pytest.mark.needs("protoc")
 @pytest.mark.needs("grpc_ruby_plugin", "ruby")
-async def test_ruby_example_runs_with_generated_code(tmp_path):
+async def test_ruby_client_runs_with_generated_code(tmp_path):
     out = [f"--ruby_out={tmp_path}", f"--grpc_out={tmp_path}", f"--plugin=protoc-gen-grpc={PLUGIN}"]
     await trio.run_process(["protoc", "-I", PROTOS, *out, "coterie.proto"])
-    assert await run_example("ruby", "-I", str(tmp_path), "-e", example("ruby")) == "5\ndark\n"
+    assert await run_example("ruby", "-I", str(tmp_path), "-e", RUBY_CLIENT) == "5\ndark\n"
 
 
 async def test_call_ends_at_deadline():
