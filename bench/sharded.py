@@ -153,10 +153,11 @@ def fill_map(node: BlockingNode, count: int) -> None:
 
 
 def wait_until_replicated(node: BlockingNode, members: int) -> None:
+    # A new member counts its own shards as lacking only once it is ready, so test that first.
     while (
-        sum(member.state == "alive" for member in node.members()) != members
+        not node.readiness.ready
+        or sum(member.state == "alive" for member in node.members()) != members
         or node.shards().lacking
-        or not node.readiness.ready
     ):
         time.sleep(0.02)
 
