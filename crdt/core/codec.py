@@ -302,6 +302,8 @@ def _decode_entries(
 ) -> dict[bytes, Entry]:
     """Decode the live writes and group them by key, with the greatest write of each key first."""
     if len(live) == 1 and type(keys) is list and keys[1:] == NO_SUFFIX:
+        # The comparison above would also accept False or 0.0 as the length.
+        require(type(keys[1][0]) is int)
         return _decode_only_write(live[0], keys[0], stamps, payloads, schema)
     keys = unpack_keys(keys)
     count = len(keys)

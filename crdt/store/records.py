@@ -58,8 +58,8 @@ MAX_SHARED_CONTEXTS = 4096
 """Limits those records, which accumulate if a gap in the store's context never closes."""
 
 MAX_SAVED_OVERWRITES = 2048
-"""Maximum number of log records on the disk. Each overwritten update needs a record, which is
-inserted and soon deleted, so the log of a busy writer would cost more than its data.
+"""Beyond this many log records on the disk, new log entries are not saved. Each overwritten update
+needs a record, which is soon deleted, so the log of a busy writer would cost more than its data.
 """
 
 MAX_EXTRA_UNSAVED_KEYS = 10_000

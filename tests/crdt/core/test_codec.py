@@ -346,3 +346,15 @@ def test_decoder_accepts_only_the_given_types() -> None:
         decode(data, {LWWMap.KIND: LWWMap})
     with pytest.raises(CrdtError, match="different CRDT type"):
         decode_fragment(data)
+
+
+@pytest.mark.parametrize("length", [False, 0.0])
+def test_key_length_of_a_single_write_must_be_an_integer(length):
+    entries = LWWMap("a")
+    entries["key"] = 1
+    body = msgpack.unpackb(entries.to_bytes()[1:])
+    _, lengths, _ = body[5]
+    assert lengths == [0]
+    lengths[0] = length
+    with pytest.raises(CrdtError):
+        LWWMap.from_bytes(encode_body(body), "b")
