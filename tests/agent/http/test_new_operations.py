@@ -41,15 +41,14 @@ async def test_operation_needs_only_a_method_and_a_table_row(monkeypatch, capsys
     monkeypatch.setattr(PNCounter, "double", scale, raising=False)
     monkeypatch.setattr(PNCounter, "scale", scale, raising=False)
     monkeypatch.setattr(LWWMap, "touch", touch, raising=False)
-    parser = build_parser("counter")
-    assert "double the value" in parser.subcommands["counter"].format_help()
+    assert "double the value" in build_parser("counter").subcommands["counter"].format_help()
 
     def use(agent):
         def run(command):
             capsys.readouterr()
-            args = parser.parse_args(
-                ["--agent", agent, "--timeout", "60", "-o", "json", *command.split()]
-            )
+            words = command.split()
+            parser = build_parser(words[0])
+            args = parser.parse_args(["--agent", agent, "--timeout", "60", "-o", "json", *words])
             assert args.run(args) == 0
             return json.loads(capsys.readouterr().out)["value"]
 
