@@ -6,7 +6,8 @@ links, disks, clocks and processes of the core are healed. The remaining nodes a
 permanently, and applications stop writing. The core then has `settle` seconds to become ready and
 to agree on membership, secrets and data. Otherwise, the violation lists the remaining differences.
 The core gets `SOURCE_TIMEOUT_NS` more if none of its nodes is ready and one of them is waiting for
-the data of a node that was cut off.
+the data of a node that was cut off. The core also gets the time limit of the wait for shards if one
+of its nodes is waiting for shards that are only in the memory of a node that was cut off.
 
 Some documented states need an operator, such as a node that is configured with a removed secret. If
 the core does not converge, `settle` applies each such remedy and waits again. A converged core must
@@ -28,6 +29,7 @@ from coterie.gossip.coordination import services
 from coterie.gossip.identity import member_id
 from coterie.gossip.lifecycle.announced_data import SOURCE_TIMEOUT_NS
 from coterie.gossip.members.seed_watch import BEACON_INTERVAL_NS, POLL_INTERVAL_NS
+from coterie.gossip.sharding.readiness import MAX_REPAIR_STALL_NS
 from coterie.sim.environment.byzantine import stop_garbling
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
@@ -64,6 +66,9 @@ def settle(sim: Simulation, seconds: float, *, heal_all: bool = False) -> list[s
     if problem is not None and is_waiting_for_lost_data(sim, core):
         seconds += SOURCE_TIMEOUT_NS / SECOND
         problem = wait_for_convergence(sim, core, SOURCE_TIMEOUT_NS / SECOND)
+    if problem is not None and (extra := max_wait_for_lost_shards(sim, core)):
+        seconds += extra
+        problem = wait_for_convergence(sim, core, extra)
     if problem is not None and restart_misconfigured(sim, core):
         problem = wait_for_convergence(sim, core, seconds)
     if problem is not None and remove_lost_shard_holders(sim, core):
@@ -206,6 +211,20 @@ def is_waiting_for_lost_data(sim: Simulation, core: Collection[str]) -> bool:
     if any(peer.components.shared.readiness.ready for peer in peers):
         return False
     return any(map(has_lost_data_holder, peers))
+
+
+def max_wait_for_lost_shards(sim: Simulation, core: Collection[str]) -> float:
+    """Return how many seconds a starting node may wait for the shards of a node that was cut off.
+
+    The result is 0 unless some node waits for shards that only a failed member has in memory.
+    """
+    if len(core) == len(sim.nodes):
+        return 0
+    for peer in _peers(sim, core).values():
+        readiness = peer.rebalancer.readiness
+        if not readiness.is_ready and readiness._shards_in_memory_of_failed_members():
+            return (MAX_REPAIR_STALL_NS + peer.components.timing.move_after) / SECOND
+    return 0
 
 
 def check_rights(sim: Simulation, core: Sequence[Host]) -> None:
