@@ -9,6 +9,10 @@ Each member therefore reports in its admissions what it awaits itself (`SearchSt
 while any member reports something. Reports are never passed on, because two members would then keep
 each other waiting. An admission names the members that are searching instead.
 
+A member without join addresses founds the cluster, and waits only for the silent addresses of other
+members. If it waited for closed ports too, a member that lists a peer which has not started yet
+would keep the whole cluster unready for ten seconds.
+
 The search ends with the data of a ready member, or else after `JOIN_TIMEOUT_NS`.
 
 A member that fails before it has announced its data counts as a silent address. Suppose that A
@@ -130,6 +134,7 @@ class Search:
             return f"{self._awaited} has not answered yet"
         if self.failed_member is not None:
             return f"{self.failed_member.name} has not answered yet"
-        if self.reports:
-            return f"{next(iter(self.reports))} is still waiting for its join addresses"
+        for name, state in self.reports.items():
+            if state == SearchState.SILENT or self._reconnect.has_other_join_addresses:
+                return f"{name} is still waiting for its join addresses"
         return ""

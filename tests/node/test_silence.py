@@ -122,6 +122,22 @@ async def test_cold_start_of_members_that_all_respond_is_brief():
         assert await timed(ready(cluster, *cluster.names)) < 1.7
 
 
+@pytest.mark.parametrize("founder_joins", [[], ["10.0.0.1"]], ids=["nothing", "itself"])
+@pytest.mark.parametrize(
+    ("peer", "least", "most"), [("10.0.0.3", 1.4, 1.7), (SILENT, 10, 11)], ids=["closed", "silent"]
+)
+@simulated
+async def test_founder_waits_only_for_the_silent_addresses_of_others(
+    founder_joins, peer, least, most
+):
+    async with SimulatedCluster(3, data_dir=None) as cluster:
+        await keep_first(cluster, 0)
+        await start(cluster, "n0", join=founder_joins, ready_timeout=0)
+        await start(cluster, "n1", join=["10.0.0.1", peer], ready_timeout=0)
+        assert least < await timed(ready(cluster, "n0")) < most
+        assert await timed(ready(cluster, "n1")) < 0.3
+
+
 @simulated
 async def test_directory_of_an_interrupted_search_is_no_stored_state():
     async with SimulatedCluster(2) as cluster:
