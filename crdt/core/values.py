@@ -9,7 +9,7 @@ the replica.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from functools import partial
 from typing import Any
 
@@ -47,14 +47,8 @@ EXPIRY_BYTES = 6
 _new_extension = partial(tuple.__new__, msgpack.ExtType)
 """Creates an `ExtType` from a pair, without the constructor's validation, which costs far more."""
 
-pack_small: Callable[[Any], bytes] = (
-    msgpack.packb if msgpack.Packer.__module__ == "msgpack.fallback" else msgpack.Packer().pack
-)
-"""Equivalent to `pack`, but reuses its buffer. About three times faster for small inputs.
-
-Threads can share only the packer that is written in C. msgpack falls back to a packer in Python if
-its extension is missing, as is usual for an old release on a new interpreter.
-"""
+_idle_packers: list[msgpack.Packer] = []
+"""The packers that `pack_small` is not using at the moment."""
 
 
 Expiring = tuple[int, bytes]
@@ -321,6 +315,21 @@ def detached(value: Value) -> Value:
 def pack(value: Value) -> bytes:
     """Encode a normalized value. Equal values produce equal bytes."""
     data: bytes = msgpack.packb(value)
+    return data
+
+
+def pack_small(value: Any) -> bytes:
+    """Encode `value` as `pack` does, but in a reused buffer, which is faster for small inputs.
+
+    A single packer for the whole process would not be safe, even the packer that is written in C.
+    It can trigger a garbage collection, whose finalizers let another thread into the same buffer.
+    """
+    try:
+        packer = _idle_packers.pop()
+    except IndexError:
+        packer = msgpack.Packer()
+    data: bytes = packer.pack(value)
+    _idle_packers.append(packer)
     return data
 
 

@@ -259,15 +259,19 @@ def test_non_string_dict_key_is_malformed() -> None:
         unpack(b"\x81\x01\x01")
 
 
-def test_pack_small_can_be_interrupted_without_the_c_extension_of_msgpack() -> None:
+@pytest.mark.parametrize("pure_python", ["", "1"])
+def test_pack_small_can_be_interrupted(pure_python) -> None:
     """A nested call stands for another thread that packs a value in the meantime."""
     program = """
 from coterie.crdt.core.values import pack, pack_small
 class Interrupted(list):
+    def __iter__(self):
+        assert pack_small("other") == pack("other")
+        return super().__iter__()
     def __len__(self):
-        pack_small("other")
-        return 0
-assert pack_small([1, Interrupted()]) == pack([1, []])
+        assert pack_small("other") == pack("other")
+        return super().__len__()
+assert pack_small([1, Interrupted([2])]) == pack([1, [2]])
 """
-    environment = {**os.environ, "MSGPACK_PUREPYTHON": "1"}
+    environment = {**os.environ, "MSGPACK_PUREPYTHON": pure_python}
     subprocess.run([sys.executable, "-P", "-c", program], env=environment, check=True)
