@@ -124,6 +124,12 @@ print(node.__name__, node.__spec__.name)
     assert run(site, program, tmp_path) == "coterie.node coterie.node"
 
 
+@pytest.mark.parametrize("name", ["old_names", "old_pickles"])
+def test_compatibility_module_can_be_imported_first_under_its_old_name(site, tmp_path, name):
+    program = f"import coterie.{name} as old, coterie._compat.{name} as new; print(old is new)"
+    assert run(site, program, tmp_path) == "True"
+
+
 def test_modules_that_moved_are_the_same_under_their_old_names(site, tmp_path):
     program = """
 from coterie.node.client import Client
