@@ -1,7 +1,8 @@
 """A pytest plugin that skips the tests whose optional packages are not installed.
 
 A test module is skipped if it cannot import a third-party package. A test that needs a package only
-while it runs says so with a mark, as in `@pytest.mark.needs_packages("pydantic")`.
+while it runs says so with a mark, as in `@pytest.mark.needs_packages("pydantic")`. pytest cannot
+skip a `conftest.py`, so such a file imports optional packages only inside its fixtures.
 
 With `--require-packages`, such tests fail instead. The Makefile passes that option, because its
 environments are meant to be complete, and a skip would hide a gap in them.

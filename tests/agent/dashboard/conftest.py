@@ -2,12 +2,11 @@
 
 import pytest
 
-from tests.agent.clusters import ready_agents
-from tests.agent.dashboard.browser import browser
-
 
 @pytest.fixture(scope="module")
-def chromium(tmp_path_factory):
+def chromium(agent_packages, tmp_path_factory):
+    from tests.agent.dashboard.browser import browser
+
     with browser(tmp_path_factory.mktemp("browser")) as running:
         yield running
 
@@ -20,6 +19,8 @@ def console_errors(chromium):
 
 
 @pytest.fixture(scope="module")
-def agents():
+def agents(agent_packages):
+    from tests.agent.clusters import ready_agents
+
     with ready_agents(["web-1", "web-2", "web-10"]) as agents:
         yield agents

@@ -1,14 +1,15 @@
 """Keeps the offline checks of `coterie doctor` away from agents that this process did not start."""
 
-import psutil
 import pytest
-
-from coterie.cli.diagnosis import offline_checks
 
 
 @pytest.fixture(autouse=True)
-def hide_agents_of_other_tests(monkeypatch):
+def hide_agents_of_other_tests(agent_packages, monkeypatch):
     """Without this fixture, the findings depend on the tests that run in other processes."""
+    import psutil
+
+    from coterie.cli.diagnosis import offline_checks
+
     all_agent_pids = offline_checks.local_agent_pids
 
     def own_agent_pids():
