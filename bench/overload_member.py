@@ -178,7 +178,8 @@ def main(options: Options) -> None:
         asyncio.run(write_under_asyncio(config, options))
     else:
         with BlockingNode(config) as node:
-            for _ in write_steps(node, options) if options.workload else read_steps(node):
+            steps = write_steps(node, options) if options.workload else read_steps(node)
+            for _ in steps:
                 pass
 
 

@@ -30,7 +30,8 @@ def between(*groups: Collection[str], one_way: bool = False) -> dict[str, frozen
     """Block all traffic between `groups`. With `one_way`, block only traffic from the first."""
     all_nodes = frozenset(name for group in groups for name in group)
     cut: dict[str, frozenset[str]] = {}
-    for group in groups[:1] if one_way else groups:
+    cut_off = groups[:1] if one_way else groups
+    for group in cut_off:
         # The whole group shares a single set.
         others = all_nodes - frozenset(group)
         cut |= dict.fromkeys(sorted(group), others)

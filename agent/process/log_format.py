@@ -96,7 +96,7 @@ class RecentEvents(logging.Handler):
         self.counts[record.levelname] += 1
         try:
             message = record.getMessage()
-            (event, values) = event_of(record)
+            event, values = event_of(record)
         # An argument's `__str__` may raise any exception.
         except Exception:  # noqa: BLE001
             message = str(record.msg)

@@ -134,7 +134,8 @@ class SchemaFacts:
         for name, field in fields.items():
             aliases = alias_paths(field.get("validation_alias", name))
             paths: list[Path] = []
-            for path in [*aliases, [name]] if config.get("validate_by_alias", True) else [[name]]:
+            accepted_aliases = aliases if config.get("validate_by_alias", True) else []
+            for path in [*accepted_aliases, [name]]:
                 self.aliases.add(path[0])
                 self.has_crossed_aliases |= path != [name] and path[0] in described.names
                 if path not in paths:

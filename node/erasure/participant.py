@@ -106,7 +106,7 @@ class LocalErasure:
     async def _collect_tombstones(self, removed: CausalContext) -> bool:
         """Remove the erased keys once no member needs them, and return whether they are gone."""
         store = self._peer.store
-        (name, key, is_prefix) = self._target
+        name, key, is_prefix = self._target
         # A member that makes no progress must not keep this member from responding.
         with trio.move_on_after(_half_of_remaining_time()):
             # Wait for the removals, and then for the rest of the log, which may name the same keys.
@@ -124,7 +124,7 @@ class LocalErasure:
         never leave the log. They must not block the erasure of other keys.
         """
         store = self._peer.store
-        (name, key, is_prefix) = self._target
+        name, key, is_prefix = self._target
         is_selected = leaf_filter(name, key, prefix=is_prefix)
         encoded_name = encode_key(name)
         spans = []
@@ -148,7 +148,7 @@ class LocalErasure:
     def _wipe_memory(self, *, has_tombstones: bool) -> None:
         """Clear the caches and indexes that may still refer to the erased data."""
         store = self._peer.store
-        (name, key, is_prefix) = self._target
+        name, key, is_prefix = self._target
         if has_tombstones:
             # The tombstones must stay, but values that have expired or lost to a delete can go.
             self._apply(remove_hidden_values, store, name, key, prefix=is_prefix)

@@ -182,12 +182,13 @@ class Sweep:
                 return
             try:
                 row = json.loads(line)
-                # These lookups also check that the required fields exist, with a numeric seed.
                 version = row["version"]
-                _ = row["seed"] + 0
-                _ = row["verdict"]
+                is_from_sweep = isinstance(row["seed"], int | float) and "verdict" in row
             except (ValueError, KeyError, TypeError):
-                raise SimError(f"{path}: line {number} is not from a sweep") from None
+                version = None
+                is_from_sweep = False
+            if not is_from_sweep:
+                raise SimError(f"{path}: line {number} is not from a sweep")
             if version != VERSION:
                 raise SimError(f"{path}: line {number} is of version {version}, this is {VERSION}")
             if row.get("plan") != self._plan_hash:

@@ -116,7 +116,8 @@ class Network:
         all_hosts = frozenset(range(self._host_count))
         rest = all_hosts.difference(*groups)
         cut: dict[int, frozenset[int]] = {}
-        for group in groups[:1] if one_way else (*groups, rest):
+        cut_off = groups[:1] if one_way else (*groups, rest)
+        for group in cut_off:
             cut |= dict.fromkeys(sorted(group), all_hosts.difference(group))
         self.cut(PARTITION_CUT_NAME, cut, now)
         return repr((groups, one_way)).encode()

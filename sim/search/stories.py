@@ -268,7 +268,8 @@ def full_shutdown(random: Random, names: Sequence[str]) -> list[Step]:
     for _ in range(random.randint(0, 2)):
         has_power = story.maybe(0.4)
         rolled_back = order[-1:] if story.maybe(0.6) else story.shuffled()[: len(order) // 2 + 1]
-        for node in order if story.maybe(0.7) else rolled_back:
+        crashed = order if story.maybe(0.7) else rolled_back
+        for node in crashed:
             story.add("crash", node=node, **({} if has_power else {"power": True}))
         if story.maybe(0.5):
             story.isolate(random.choice(order))
