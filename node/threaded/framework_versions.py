@@ -12,7 +12,9 @@ object in question. Importing a framework therefore causes no warning.
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Iterable, Mapping
+from importlib.util import find_spec
 from types import FrameType
 from typing import Any, NamedTuple
 
@@ -73,15 +75,29 @@ def warn_unrecognized(missing: str, role: str, *, is_about_child: bool = False) 
 def warn_of_renamed_functions(
     functions: Iterable[str], stack: Iterable[FrameType], role: str, *, is_about_child: bool = False
 ) -> None:
-    """Warn of each of `functions` whose module is running in `stack`, but does not define it.
+    """Warn of each of `functions` that a framework which is running in `stack` does not define.
 
     Each function is named `module.function`, without its class.
     """
     running = {frame.f_globals.get("__name__"): frame.f_globals for frame in stack}
+    running_packages = {str(module).partition(".")[0] for module in running}
     for function in functions:
         module, _, name = function.rpartition(".")
-        if module in running and not _has_function(running[module], name):
-            warn_unrecognized(function, role, is_about_child=is_about_child)
+        package = module.partition(".")[0]
+        if module in running:
+            if not _has_function(running[module], name):
+                warn_unrecognized(function, role, is_about_child=is_about_child)
+        elif package in running_packages and not _has_module(module):
+            warn_unrecognized(module, role, is_about_child=is_about_child)
+
+
+def _has_module(name: str) -> bool:
+    """Return whether the module `name` has been imported, or could be imported."""
+    try:
+        return name in sys.modules or find_spec(name) is not None
+    except ModuleNotFoundError:
+        # The module's package is missing too.
+        return False
 
 
 def _has_function(namespace: Mapping[str, Any], name: str) -> bool:

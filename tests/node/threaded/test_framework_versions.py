@@ -245,6 +245,16 @@ def test_changed_gunicorn_causes_one_warning(run, module, name, missing, role):
     assert role in roles
 
 
+def test_moved_module_of_gunicorn_causes_one_warning(run, tmp_path):
+    package = tmp_path / "gunicorn"
+    (package / "workers").mkdir(parents=True)
+    (package / "__init__.py").touch()
+    (package / "workers/base.py").touch()
+    (package / "master.py").write_text("import worker\nworker.report()")
+    (tmp_path / "moved.py").write_text("import gunicorn.master")
+    assert run("moved") == ([ORDINARY], [("gunicorn", "gunicorn.arbiter", ORDINARY)])
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root reads gunicorn's settings")
 @pytest.mark.parametrize(
     ("module", "name", "missing"),
