@@ -19,7 +19,10 @@ def count_alive(node):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(3600)
 def test_two_hundred_members_replicate_through_a_partition():
+    """This takes about ten CPU minutes, because one process does the work of all members."""
+
     async def main():
         async with SimulatedCluster(MEMBERS, data_dir=None) as cluster:
             nodes = [cluster[name] for name in cluster.names]
