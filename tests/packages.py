@@ -1,8 +1,8 @@
 """A pytest plugin that skips the tests whose optional packages are not installed.
 
-A test module is skipped if it cannot import a third-party package. A test that needs a package only
-while it runs says so with a mark, as in `@pytest.mark.needs_packages("pydantic")`. pytest cannot
-skip a `conftest.py`, so such a file imports optional packages only inside its fixtures.
+A test module or a test is skipped if it cannot import a third-party package. If the import happens
+elsewhere, as in a subprocess, the test needs a mark such as `@pytest.mark.needs_packages("mypy")`.
+pytest cannot skip a `conftest.py`, so such a file imports optional packages inside its fixtures.
 
 With `--require-packages`, such tests fail instead. The Makefile passes that option, because its
 environments are meant to be complete, and a skip would hide a gap in them.
@@ -86,3 +86,14 @@ def pytest_runtest_setup(item):
         except pytest.skip.Exception as skipped:
             # pytest lists a skip under the file of the test only if a mark has caused the skip.
             item.add_marker(pytest.mark.skip(reason=skipped.msg))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item, call):
+    """Report a test as skipped if it has failed to import a package that is not installed."""
+    report = yield
+    if report.failed and call.excinfo and not item.config.getoption("require_packages"):
+        if package := missing_package(call.excinfo.value):
+            report.outcome = "skipped"
+            report.longrepr = (str(item.path), item.location[1] + 1, f"not installed: {package}")
+    return report

@@ -98,8 +98,9 @@ def test_selection_of_only_long_tests_says_how_to_run_them(run_pytest):
     [
         "import absent_package",
         "import pytest\n@pytest.mark.needs_packages('absent_package')\ndef test_it(): pass",
+        "import pytest\n@pytest.fixture\ndef app(): import absent_package\ndef test_it(app): pass",
     ],
-    ids=["import", "mark"],
+    ids=["import", "mark", "fixture"],
 )
 def test_missing_package_is_skipped_unless_packages_are_required(run_pytest, tmp_path, source):
     (tmp_path / "tests/core/test_optional.py").write_text(source)
