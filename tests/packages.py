@@ -92,8 +92,9 @@ def pytest_runtest_setup(item):
 def pytest_runtest_makereport(item, call):
     """Report a test as skipped if it has failed to import a package that is not installed."""
     report = yield
-    if report.failed and call.excinfo and not item.config.getoption("require_packages"):
-        if package := missing_package(call.excinfo.value):
-            report.outcome = "skipped"
-            report.longrepr = (str(item.path), item.location[1] + 1, f"not installed: {package}")
+    may_skip = report.failed and call.excinfo and not item.config.getoption("require_packages")
+    if may_skip and (package := missing_package(call.excinfo.value)):
+        _, line_index, _ = item.location
+        report.outcome = "skipped"
+        report.longrepr = (str(item.path), line_index + 1, f"not installed: {package}")
     return report
