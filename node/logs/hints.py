@@ -14,6 +14,7 @@ REQUIREMENTS = {
     "otel": "opentelemetry-sdk>=1.30 opentelemetry-exporter-otlp-proto-http>=1.30",
     "render": "jinja2>=3.1.2",
     "typed": "pydantic>=2.11",
+    "sim": "greenlet>=3.1 time-machine>=3.0",
     "dask": "distributed>=2024.1",
 }
 """The packages of each extra, and of the library itself under "", as in `pyproject.toml`."""

@@ -19,6 +19,15 @@ def test_install_command_names_the_packages_of_the_extra(extra):
     assert shlex.split(install_command(extra)) == ["pip", "install", *packages]
 
 
+def test_every_extra_that_a_message_names_has_an_install_command():
+    named = set()
+    for package in ("node", "agent", "cli", "sim", "adapters"):
+        for path in (ROOT / package).rglob("*.py"):
+            named.update(re.findall(r"install_command\(['\"](\w+)", path.read_text("utf-8")))
+    assert "sim" in named
+    assert named <= REQUIREMENTS.keys()
+
+
 def test_no_message_installs_coterie_from_pypi():
     pattern = re.compile(r"pip install (--\S+ )?['\"]?coterie(?!\S* @)")
     for package in "adapters agent bench cli coterie examples node sim".split():
