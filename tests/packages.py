@@ -43,7 +43,9 @@ def need_packages(config, *packages):
 
 def missing_package(error):
     """Return the import name of the third-party package whose absence caused `error`, or None."""
-    if not isinstance(error, ModuleNotFoundError) or error.name is None:
+    while error is not None and not isinstance(error, ModuleNotFoundError):
+        error = error.__cause__ or error.__context__
+    if error is None or error.name is None:
         return None
     package = error.name.partition(".")[0]
     # A missing module of an installed package, such as coterie, is a mistake in the import.
@@ -59,7 +61,7 @@ class SkippableModule(pytest.Module):
         try:
             return super().collect()
         except self.CollectError as error:
-            if package := missing_package(error.__cause__):
+            if package := missing_package(error):
                 pytest.skip(f"{self.nodeid} imports {package}, which is not installed")
             raise
 

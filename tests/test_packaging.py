@@ -13,6 +13,8 @@ import pytest
 
 from tests.node.workers import clean_up
 
+pytestmark = pytest.mark.needs_packages("hatchling")
+
 ROOT = Path(__file__).parent.parent
 SOURCE = (
     "coterie",

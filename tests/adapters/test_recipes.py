@@ -17,6 +17,8 @@ from tests.node.workers import clean_up
 from tests.ports import reserve_port
 from tests.waiting import until
 
+pytestmark = pytest.mark.needs_packages("fastapi", "uvicorn")
+
 RECIPES = Path(__file__).parent.parent.parent / "docs" / "guide"
 WORKERS = 2
 

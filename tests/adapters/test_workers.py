@@ -15,6 +15,8 @@ from tests.node.workers import clean_up
 from tests.ports import reserve_port
 from tests.waiting import until
 
+pytestmark = pytest.mark.needs_packages("django", "gunicorn")
+
 ROOT = Path(__file__).parent.parent.parent
 
 

@@ -15,6 +15,8 @@ from coterie.agent.client import Client
 from coterie.agent.command_handlers import MAX_QUERIES_PER_TOPIC, MAX_QUEUED_EVENTS
 from tests.waiting import until
 
+pytestmark = pytest.mark.usefixtures("agent_packages")
+
 READY = re.compile(r" ready: name=\S+ gossip=(\S+) http=(\S+)$", re.MULTILINE)
 
 SUBREAPER_WRAPPER = """

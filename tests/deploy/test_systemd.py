@@ -36,7 +36,7 @@ def manager(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Manager]
 
 
 @pytest.fixture
-def agent(manager: Manager, tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
+def agent(agent_packages, manager: Manager, tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
     """Start an agent that has a 0.2-second watchdog and logs to `tmp_path / "log"`."""
     given = {"NOTIFY_SOCKET": manager[1], "WATCHDOG_USEC": "200000", "PATH": "/usr/bin"}
     with (tmp_path / "log").open("wb") as log:

@@ -2,6 +2,7 @@
 
 from functools import partial
 
+import pytest
 import trio
 
 from coterie.agent.consul import blocking_queries
@@ -9,6 +10,8 @@ from coterie.agent.consul.blocking_queries import ChangeTracker, ResponseCache, 
 from coterie.agent.consul.endpoints import _route_candidates
 from tests.agent.listeners import discovery_agent
 from tests.waiting import eventually
+
+pytestmark = [pytest.mark.usefixtures("agent_packages"), pytest.mark.needs_packages("dnspython")]
 
 
 async def test_recursive_delete_spans_multiple_batches():

@@ -12,6 +12,8 @@ from tests.agent.listeners import count_blocked_queries, discovery_agent
 from tests.namespaces import networks
 from tests.waiting import eventually
 
+pytestmark = [pytest.mark.usefixtures("agent_packages"), pytest.mark.needs_packages("dnspython")]
+
 
 async def connect_tls(agent, issuer, client=None):
     """Open a TLS connection to the agent, optionally with a `client` certificate."""

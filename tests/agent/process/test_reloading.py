@@ -13,6 +13,8 @@ from coterie.agent.client import Client
 from coterie.cli.command import main
 from tests.waiting import until
 
+pytestmark = pytest.mark.usefixtures("agent_packages")
+
 INITIAL_CONFIG = """
 bind = "127.0.0.1:0"
 profile = "local"
