@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 
 from coterie.gossip import Peer
+from coterie.gossip.members.seed_watch import BEACON_INTERVAL_NS
 from coterie.gossip.wire.envelope import DECRYPT_FAILURE_REASONS, decode_notice, nonce_of
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
@@ -96,8 +97,12 @@ class EncryptionChecker:
         """Check the traffic in the past window if the cluster was idle and has had no faults."""
         duration = now - self._window_start
         sent = self._sent_in_window
-        intervals = 1 + duration // host.process.components.timing.probe_interval
+        probe_interval = host.process.components.timing.probe_interval
+        intervals = 1 + duration // probe_interval
         limit = MAX_IDLE_DATAGRAMS_PER_INTERVAL * self._members * intervals
+        if probe_interval > BEACON_INTERVAL_NS:
+            # One member sends beacons to the seed, however rare the probes are.
+            limit += 1 + duration // BEACON_INTERVAL_NS
         was_idle = self.last_activity + IDLE_WINDOW_NS < self._window_start
         if fault_free and was_idle and sent > limit:
             detail = f"{self._members} members sent {sent} datagrams in {duration / SECOND:.1f} s"

@@ -303,9 +303,8 @@ def max_idle_datagrams(
     )
     limit += polled / len(peers) * (1 + seconds * SECOND / POLL_INTERVAL_NS)
     if timing.probe_interval > BEACON_INTERVAL_NS:
-        # One member sends beacons to each seed that has no data directory.
-        diskless = sum(host.diskless for host in sim._driver.hosts if host.name in core)
-        limit += diskless / len(peers) * (1 + seconds * SECOND / BEACON_INTERVAL_NS)
+        # One member sends beacons to the seed, however rare the probes are.
+        limit += (1 + seconds * SECOND / BEACON_INTERVAL_NS) / len(peers)
     return limit
 
 

@@ -56,6 +56,11 @@ def test_scenario_converges_with_and_without_forced_healing(name: str) -> None:
     run_scenario(name)
 
 
+def test_beacons_to_the_seed_are_allowed_as_idle_traffic_if_probes_are_rare() -> None:
+    plan = load(SCENARIO_DIR / "back-after-a-day.toml").plan
+    assert run_plan(replace(plan, seconds=90, steps=())).violations == ()
+
+
 def test_split_brain_keeps_the_writes_of_both_sides() -> None:
     for node in run_scenario("split-brain").nodes:
         assert node.set("cart").value == {"milk", "eggs"}
