@@ -21,11 +21,14 @@ pytestmark = [
 
 
 def build_images(directory):
-    extract_release(LATEST_RELEASE, PACKAGES, directory / "previous", None)
-    for package in PACKAGES:
+    """Build an image of the latest release and of this source, each with its own application."""
+    paths = [*PACKAGES, "examples"]
+    extract_release(LATEST_RELEASE, paths, directory / "previous", None)
+    for package in paths:
         shutil.copytree(ROOT / package, directory / "current" / package, symlinks=True)
     for image in (directory / "previous", directory / "current"):
-        shutil.copy(ROOT / "examples/production.py", image)
+        shutil.copy(image / "examples/production.py", image)
+        shutil.rmtree(image / "examples")
         compileall.compile_dir(image, quiet=1)
 
 
