@@ -6,6 +6,7 @@ import pytest
 
 from coterie.crdt import CausalContext
 from coterie.gossip import Timing
+from coterie.gossip.replication.failure_notices import FailureNotices
 from coterie.gossip.timing import SECOND
 from coterie.sim import Simulation
 from coterie.sim.plans.actions import configure
@@ -218,3 +219,20 @@ def test_wait_restarts_for_the_second_absence_from_an_idle_cluster():
     sim.heal()
     sim.run(60.0)
     assert [node.map("m").get("k") for node in sim.nodes] == [None] * 3
+
+
+@pytest.mark.parametrize("reads", range(1, 4))
+def test_notice_may_expire_during_a_truncation(monkeypatch, reads):
+    """A real clock advances within a step, so the notice can expire after any number of reads."""
+    sim = Simulation(nodes=1, seed=5)
+    sim.run(5.0)
+    node = sim["n0"]
+    stability = node._peer().stability
+    results = iter([["gone"]] * reads)
+    monkeypatch.setattr(FailureNotices, "unlisted", lambda _: next(results, []))
+    stability.truncate(node._clock)
+    sim.run(1.0)
+    node.map("m")["k"] = "written"
+    sim.run(30.0)
+    assert stability.awaited(node._clock) == []
+    assert not node._peer().store.log
