@@ -20,6 +20,7 @@ import pytest
 
 from coterie import BlockingNode
 from coterie.crdt import CrdtError, ORSet, PNCounter
+from coterie.gossip import Peer
 from coterie.node import (
     CallTimeout,
     ConfigError,
@@ -286,6 +287,17 @@ def test_disk_error_can_be_caught(tmp_path):
 
     with pytest.raises(DiskError):
         work()
+
+
+def test_unexpected_error_of_the_node_is_logged_with_its_traceback(monkeypatch, caplog):
+    def wake(*_):
+        raise KeyError("p6")
+
+    with pytest.raises(NodeError, match="the node has failed"), BlockingNode(config("a")):  # noqa: PT012
+        monkeypatch.setattr(Peer, "wake", wake)
+        until(lambda: "the node a has stopped" in caplog.text)
+    assert "KeyError: 'p6'" in caplog.text
+    assert "in wake" in caplog.text
 
 
 def test_unnoticed_disk_error_is_raised_at_the_end_of_the_block(tmp_path):
