@@ -183,12 +183,9 @@ class Sweep:
             try:
                 row = json.loads(line)
                 version = row["version"]
-                is_from_sweep = isinstance(row["seed"], int | float) and "verdict" in row
+                check_sweep_row(row)
             except (ValueError, KeyError, TypeError):
-                version = None
-                is_from_sweep = False
-            if not is_from_sweep:
-                raise SimError(f"{path}: line {number} is not from a sweep")
+                raise SimError(f"{path}: line {number} is not from a sweep") from None
             if version != VERSION:
                 raise SimError(f"{path}: line {number} is of version {version}, this is {VERSION}")
             if row.get("plan") != self._plan_hash:
@@ -273,6 +270,12 @@ def read_lines(path: Path) -> Iterator[bytes]:
                 yield line
     except OSError as error:
         raise SimError(f"{path}: cannot be read ({error.strerror or error})") from None
+
+
+def check_sweep_row(row: dict[str, Any]) -> None:
+    """Raise `ValueError` unless `row` has a numeric seed and a verdict."""
+    if not isinstance(row.get("seed"), int | float) or "verdict" not in row:
+        raise ValueError("a field is missing")
 
 
 def is_truncated(line: bytes) -> bool:
