@@ -324,6 +324,10 @@ class _Values(ValuesView[Value]):
     def __iter__(self) -> Iterator[Value]:
         return (value for _, value in self._mapping.range())
 
+    def __contains__(self, value: object) -> bool:
+        # The inherited method looks up each key again, and fails if the entry has expired since.
+        return any(each is value or each == value for each in self)
+
 
 def _are_ascii_keys(keys: Sequence[bytes]) -> bool:
     return (
