@@ -99,7 +99,7 @@ def test_backup_without_sharded_data_has_the_first_format(tmp_path):
     with cluster("ab") as (a, _):
         a.backup(path)
         assert path.read_bytes().startswith(HEADER)
-        assert a.sharded("m").get("k") is None
+        assert a.sharded("m").get("k", timeout=30) is None
         a.backup(path)
         assert path.read_bytes().startswith(HEADER)
 
