@@ -1,10 +1,13 @@
-"""Each member's part of an erasure; `coordinator.py` coordinates the members.
+"""Wipes erased data from this member when the coordinator (`coordinator.py`) requests it.
 
-A plain removal only drops the values from memory. Their keys stay in the update logs until every
-member has seen the removal, and on disk the bytes survive in database pages and in SQLite's
-write-ahead log. The erasing member therefore sends a query, which each member answers once it has
-wiped its files. While another member is absent or lagging, a member wipes only the values, and
-reports that it still has their tombstones.
+An ordinary delete only drops the values from memory. Their keys stay in the update logs until every
+member has seen the delete, and on disk the bytes survive in database pages and in SQLite's
+write-ahead log. The member that coordinates an erasure therefore sends a query, which each member
+answers once it has wiped its files. If some member is absent or lagging, the other members must
+keep the tombstones, which contain the keys. They then wipe only the values, and report that they
+still have the tombstones.
+
+An erasure also covers orphans, the subdirectories of a shared `data_dir` that no process is using.
 """
 
 from __future__ import annotations
@@ -83,13 +86,19 @@ class LocalErasure:
     _target: ErasureTarget
 
     async def run(self, requester: str, removed: CausalContext) -> Confirmation | None:
-        """Wipe the data that the member `requester` has removed with the updates `removed`.
+        """Wipe the data that the member `requester` has removed.
 
-        The confirmation tells whether this host may still have the erased keys, for which absent
-        members it keeps them, and which orphans were wiped. Return None if a database cannot be
-        wiped.
+        Args:
+            requester: The name of the member that coordinates the erasure.
+            removed: The dots of the updates that removed the data.
+
+        Returns:
+            None if a database cannot be wiped. Otherwise, a confirmation that says whether this
+            host may still have the erased keys. It also lists the absent members that still need
+            the tombstones, and the orphans that were wiped.
         """
-        # Stop waiting for failed observers, which would keep the erased keys in the update log.
+        # Stop waiting for failed observers to acknowledge updates, because that wait would keep the
+        # erased keys in the update log.
         self._apply(self._peer.stability.on_erasure, removed, clock())
         await self._receive_removals(requester, removed)
         has_tombstones = not await self._collect_tombstones(removed)
@@ -107,21 +116,24 @@ class LocalErasure:
         """Remove the erased keys once no member needs them, and return whether they are gone."""
         store = self._peer.store
         name, key, is_prefix = self._target
-        # A member that makes no progress must not keep this member from responding.
+        # Limit the wait, so that this member responds in time even if another member is stalled.
         with trio.move_on_after(_half_of_remaining_time()):
-            # Wait for the removals, and then for the rest of the log, which may name the same keys.
+            # Wait until the removals are stable. Then wait for the rest of the update log, because
+            # other updates may contain the same keys.
             if await self._until_stable(removed) and await self._until_stable(self._logged_dots()):
-                # Remove what a plain removal leaves behind: expired entries and counter tombstones.
+                # An ordinary delete leaves expired entries and counter tombstones behind.
                 self._apply(remove_invisible_leaves, store, name, key, prefix=is_prefix)
-                # That removal has put the keys in the log again.
+                # Removing those leaves has added their keys to the update log again.
                 return await self._until_stable(self._logged_dots())
         return False
 
     def _logged_dots(self) -> CausalContext:
-        """Return the dots that must become stable before the log can no longer name the target.
+        """Return the dots that must become stable to clear the erased keys from the update log.
 
-        If a process is killed after one of its pushes was lost, its later updates follow a gap, and
-        never leave the log. They must not block the erasure of other keys.
+        If a process is killed after one of its pushes was lost, its sequence of dots has a
+        permanent gap. The updates after the gap never become stable, so they never leave the log.
+        The result includes such an update only if it concerns the erased data, because unrelated
+        updates must not block the erasure.
         """
         store = self._peer.store
         name, key, is_prefix = self._target
@@ -133,14 +145,14 @@ class LocalErasure:
             needed = [
                 counter
                 for counter, leaf in log.items()
-                # The keys of a deadline and of its cutoffs contain the name too.
+                # The store keys of a name's deadline and cutoffs (`Node.expire`) contain the name.
                 if counter <= before_gap
                 or is_selected(leaf)
                 or (key is None and encoded_name in leaf)
             ]
             if needed:
                 spans.append((replica, 1, max(needed)))
-        # An evicted log entry still leaves its key for the garbage collector.
+        # The key of an evicted log entry may still be queued for garbage collection.
         for replica, keys in store.update_log.evicted.garbage.items():
             spans.append((replica, 1, max(keys.values())))
         return CausalContext(spans)
@@ -150,7 +162,8 @@ class LocalErasure:
         store = self._peer.store
         name, key, is_prefix = self._target
         if has_tombstones:
-            # The tombstones must stay, but values that have expired or lost to a delete can go.
+            # The tombstones must stay. However, a value can be removed if it has expired, or if a
+            # concurrent delete has won against it.
             self._apply(remove_hidden_values, store, name, key, prefix=is_prefix)
         store.update_log.clear_history()
         store.short_contexts.clear_collected()
@@ -159,9 +172,11 @@ class LocalErasure:
         self._apply(self._peer.wake, clock())
 
     async def _may_have_other_copies(self, wiped_directories: list[str]) -> bool:
-        """Return whether this host may have selected data that the requester has not seen.
+        """Return whether this host may have copies of the data that the requester has not seen.
 
-        A returning directory may have brought writes, or a starting process may have copied some.
+        There are two cases. A data directory may have returned during the erasure with writes to
+        the erased keys. Or a starting process may have copied the data into its own subdirectory
+        before joining the cluster.
         """
         if recovered_keys(self._peer, self._target):
             return True
@@ -173,7 +188,7 @@ class LocalErasure:
         return await has_unknown_directory(self._shared_dir, running + absent + wiped_directories)
 
     async def _receive_removals(self, requester: str, removed: CausalContext) -> None:
-        """Wait until this member has everything that `requester` had when it wrote `removed`."""
+        """Wait until this member has every update that `requester` had when it wrote `removed`."""
         peer = self._peer
         for attempt in count():
             if peer.stability.has_caught_up_with(requester, removed):
@@ -185,34 +200,35 @@ class LocalErasure:
     async def _until_stable(self, updates: CausalContext) -> bool:
         """Wait until `updates` have left the log. Return False if an absent member needs them."""
         store = self._peer.store
-        # The store has no event to wait on.
-        # `unlogged_keys` has the uncollected tombstones outside the log, such as those from disk.
+        # Poll, because the store does not signal when updates become stable. Also wait for the
+        # garbage collector to process `unlogged_keys`, the keys of tombstones that are not in the
+        # update log, such as tombstones that were loaded from disk.
         while store.queues.unlogged_keys or not store.stable.covers(updates):
             if self._peer.stability.awaited(clock()):
                 return False
-            # The other members wait for this member's commit too.
+            # An update cannot become stable on any member until this member has committed it.
             if self._disk is not None:
                 self._disk.request_commit()
             await trio.sleep(POLL_INTERVAL_SECONDS)
         return True
 
     async def _wipe_orphans(self, shared_dir: SharedDataDir) -> list[str] | None:
-        """Wipe the unused subdirectories. Return their IDs, or None after any failure."""
+        """Wipe the orphans. Return their directory IDs, or None if any orphan cannot be wiped."""
         peer = self._peer
         wiped = []
         has_failed = False
         for number in shared_dir.claim_scan():
             path = shared_dir.path(number)
             try:
-                # A subdirectory that is in use has a member, which confirms for itself.
+                # Skip a subdirectory that is in use, because its own member wipes it and confirms.
                 async with shared_dir.borrow(number, _half_of_remaining_time()) as is_unused:
                     if not is_unused:
                         continue
                     orphan = await wipe_orphan(path, shared_dir.secrets, self._target, peer.store)
                     wiped.append(orphan.directory_id)
-                    # The cluster keeps tombstones for the orphan until its absence is released.
-                    # If the orphan has writes that this member lacks, a scan must first recover
-                    # these writes.
+                    # The cluster keeps tombstones for the orphan until `absences.release` tells it
+                    # to stop waiting for the orphan. If the orphan has writes that this member
+                    # lacks, a scan of the orphans must first recover those writes.
                     if peer.store.context.covers(orphan.context):
                         self._apply(peer.absences.release, orphan.directory_id)
                         self._apply(peer.flush, clock())
@@ -231,8 +247,9 @@ def _half_of_remaining_time() -> float:
 async def _wipe_files(disk: Disk) -> bool:
     """Wipe removed records from the database files, and return whether that succeeded.
 
-    `rewrite` vacuums the database, and returns an error message or "". `scrub` truncates the
-    write-ahead log, which fails while another program is reading the database.
+    `Disk.rewrite` vacuums the database, and returns an error message, or "" on success.
+    `Disk.scrub` truncates the write-ahead log, and fails while another program is reading the
+    database.
     """
     await disk.flush()
     retry_until = trio.current_time() + min(MAX_SPACE_WAIT_SECONDS, _half_of_remaining_time())
@@ -299,17 +316,19 @@ class WipedOrphan(NamedTuple):
 async def wipe_orphan(
     path: Path, disk_secrets: Sequence[bytes], target: ErasureTarget, live: Store
 ) -> WipedOrphan:
-    """Erase `target` from the directory `path`. The store `live` must have seen the erasure.
+    """Erase `target` from the orphan at `path`.
 
-    An orphan has no member that could take part in an erasure, so a running process edits its
-    records directly. The erased writes stay in the orphan's causal context, so they count as
-    removed there.
+    An orphan has no member that could take part in an erasure, so a running member edits the
+    orphan's records directly. `live` is the running member's store, which must already have applied
+    the erasure.
 
-    A write that the running member still has must therefore stay in the orphan too (`survivors`).
-    Otherwise the orphan's next process would make the cluster remove that write.
+    The dots of the erased writes stay in the orphan's causal context, and a dot without its write
+    represents a delete. A write that `live` still has must therefore stay in the orphan too.
+    Otherwise, the next process to use the orphan would replicate a delete of that write.
     """
     is_selected = _leaf_filter(target)
-    # The selected writes that the running member has kept, such as newer ones, stay here too.
+    # Find the writes that match `target` but are still in `live`, such as writes that were made
+    # after the erasure started. The orphan must keep them.
     tables = live.entries, live.removals
     leaves = (table[key] for table in tables for key in filter(is_selected, table))
     survivors = dots(tuple(chain.from_iterable(leaves)))
@@ -328,7 +347,8 @@ def _leaf_filter(target: ErasureTarget) -> Callable[[bytes], bool]:
     is_data = leaf_filter(target.name, target.key, prefix=target.is_prefix)
 
     def is_selected(key: bytes) -> bool:
-        # A value's expiry records and its registered name go only if the whole value is erased.
+        # Select a value's expiry records and registered name only if the whole value is erased, as
+        # opposed to one of its keys.
         if is_deadline_or_marker(key, target.name, is_prefix=target.is_prefix):
             return target.key is None
         if not key.startswith(SHARDING_STATE_PREFIX):
@@ -342,7 +362,7 @@ def _leaf_filter(target: ErasureTarget) -> Callable[[bytes], bool]:
 def _erase_records(
     records: Mapping[bytes, bytes], target: ErasureTarget, survivors: CausalContext
 ) -> tuple[WipedOrphan, dict[bytes, bytes | None]]:
-    """Describe the directory that has `records`, and return the changes that erase `target`."""
+    """Return a description of the orphan, and the changes to `records` that erase `target`."""
     persistence = Persistence(records)
     # An erasure adds a dot to each shard that it changes, so the replica ID must be unique.
     store = Store(secrets.token_hex(REPLICA_BYTES), HybridClock())
@@ -362,9 +382,10 @@ def _erase_records(
 async def has_unknown_directory(shared_dir: SharedDataDir, known_ids: Iterable[str]) -> bool:
     """Return whether a process that has not joined yet may hold a copy of the data.
 
-    An erasure must wait for that process. `known_ids` has the IDs of the directories that belong
-    to members or were wiped. An ID is derived from the member key in the directory, and is "" until
-    the key is saved.
+    An erasure must wait for such a process. This function detects the process by looking for a
+    subdirectory whose ID is not in `known_ids`, the IDs of the directories that belong to members
+    or were wiped. A directory's ID is derived from the member key that is saved in the directory,
+    and is "" until the key is saved.
     """
     paths = [shared_dir.path(number) for number in shared_dir.claim_scan() if number != TOP_LEVEL]
 

@@ -1,12 +1,13 @@
-"""Warns if a framework runs this process, but lacks a private name that coterie relies on.
+"""Warns if the running version of a framework lacks a private name that coterie relies on.
 
-The role of a process follows from the names of functions and variables on its call stack
-(`process_family.py`). If gunicorn renamed `spawn_worker`, its forks would look like any others, and
-its master would keep keys that no request processes. Nothing would fail, so only a warning can tell
-the user.
+`process_family.py` detects the role of a process, such as master or worker, from the names of the
+functions and variables on the call stack. A new version of a framework can break this detection.
+For example, if gunicorn renamed `spawn_worker`, coterie would treat the master as an ordinary
+process. The master would then be chosen as the owner of some keys, although it handles no requests.
+No exception would be raised, so a warning is the only way for the user to find out.
 
-A framework counts as running only if one of its functions is on the stack, or if it has created the
-object in question. Importing a framework therefore causes no warning.
+A framework counts as running only if one of its functions is on the call stack, or if it has
+created the object that coterie is inspecting. Merely importing a framework causes no warning.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ log = logging.getLogger("coterie")
 
 
 class Framework(NamedTuple):
-    """What a warning says about a framework."""
+    """The details of a framework that appear in a warning."""
 
     name: str
     distribution: str
-    """What the user installs to get another version of the framework."""
+    """The software that the user must downgrade to get an earlier version of the framework."""
     workaround: str
 
 
@@ -45,13 +46,16 @@ FRAMEWORKS = {
 """The frameworks by top-level package. billiard is the process pool of Celery."""
 
 _reported: set[tuple[str, str]] = set()
-"""The missing name and the role of each warning of this process, or of its parent before a fork."""
+"""The `(missing, role)` pairs that have already been logged. A forked child inherits the set, so it
+does not repeat its parent's warnings.
+"""
 
 
 def warn_unrecognized(missing: str, role: str, *, is_about_child: bool = False) -> None:
     """Warn once that the dotted name `missing` does not exist, and that `role` was assumed.
 
-    The role is that of this process or, with `is_about_child`, of the child that it is forking.
+    If `is_about_child` is true, `role` applies to the child that this process is forking.
+    Otherwise, `role` applies to this process.
     """
     if (missing, role) in _reported:
         return
@@ -75,9 +79,12 @@ def warn_unrecognized(missing: str, role: str, *, is_about_child: bool = False) 
 def warn_of_renamed_functions(
     functions: Iterable[str], stack: Iterable[FrameType], role: str, *, is_about_child: bool = False
 ) -> None:
-    """Warn of each of `functions` that a framework which is running in `stack` does not define.
+    """Warn about each name in `functions` that a running framework does not define.
 
-    Each function is named `module.function`, without its class.
+    A function is checked only if its module has a frame in `stack`. If `stack` contains only other
+    modules of the same package, the check is limited to whether the function's module exists.
+
+    Each name has the form `module.function`. The name of a method omits the class.
     """
     running = {frame.f_globals.get("__name__"): frame.f_globals for frame in stack}
     running_packages = {str(module).partition(".")[0] for module in running}
@@ -96,7 +103,7 @@ def _has_module(name: str) -> bool:
     try:
         return name in sys.modules or find_spec(name) is not None
     except ModuleNotFoundError:
-        # The module's package is missing too.
+        # `find_spec` raises this error if a parent package of the module is missing.
         return False
 
 
