@@ -67,6 +67,11 @@ class MissingWrites(NamedTuple):
     live: CausalContext | None
     """The dots of all the sender's live writes, if `fragment` omits those that the receiver has."""
 
+    @property
+    def is_partial(self) -> bool:
+        """Whether the size limit has cut off some of the missing writes."""
+        return self.live is None and not self.fragment.complete
+
 
 class Shard(LWWMap):
     """One replica of a shard. The methods defined here take encoded keys."""
@@ -190,8 +195,8 @@ class Shard(LWWMap):
     def merge_missing(self, missing: MissingWrites) -> list[bytes]:
         """Merge the result of `decode_missing`, and return the keys that changed."""
         fragment, live = missing
-        if live is None and not fragment.complete:
-            # The transfer was cut off, so it describes only the keys that it contains.
+        if missing.is_partial:
+            # A partial transfer describes only the keys that it contains.
             return self.merge_write(fragment)
         kernel = self._kernel
         entries = dict(fragment.entries)

@@ -67,6 +67,8 @@ class RoundPlanner:
         self._awaiting_repair: set[int] = set()
         """The shards whose complete replicas are to be compared at `_repair_at`."""
         self._repair_at = 0
+        self._partial_transfers: dict[int, str] = {}
+        """The shards that have received a partial transfer since the last plan, with its sender."""
         self._blocked_retry = BlockedRetry(0, None, ROUND_INTERVAL_NS)
 
     def add_candidates(self, shard_ids: Iterable[int]) -> None:
@@ -93,6 +95,7 @@ class RoundPlanner:
         replicas = self._replicas
         asked = self._plan_held_shards(garbage, is_leaving, now)
         asked |= self._plan_handoffs(garbage, is_leaving, now)
+        self._partial_transfers.clear()
         if others := self._other_participants():
             # These replicas became complete while this member was alone.
             asked |= dict.fromkeys(bit_positions(replicas.unverified), others)
@@ -103,6 +106,15 @@ class RoundPlanner:
     def on_matched(self, replica: ShardReplica, version: int, members_key: bytes) -> None:
         """Stop comparing a replica until its `version` or the compared members change."""
         replica.last_match = Match(version, members_key)
+
+    def on_partial_transfer(self, shard_id: int, sender: str) -> None:
+        """Compare a replica in the next round, because `sender` has more writes for the replica.
+
+        Otherwise each part of a large repair would wait for `REPAIR_DELAY_NS`, and the replica
+        would serve stale reads all the while.
+        """
+        self._partial_transfers[shard_id] = sender
+        self._replicas.unsettled.add(shard_id)
 
     def on_handoff_compared(self, replica: ShardReplica) -> None:
         """Make the next repair of a replica that is being handed off wait for the full delay."""
@@ -146,6 +158,10 @@ class RoundPlanner:
                     asked[shard_id] = others
             elif shard_id in garbage and garbage[shard_id].tombstones:
                 asked[shard_id] = others
+            elif sender := self._partial_transfers.get(shard_id):
+                # The sender need not be a holder. It may be handing off the shard.
+                partners = {sender, *placement.holders(shard_id)}
+                asked[shard_id] = [name for name in others if name in partners]
             elif shard_id not in garbage and self._has_matched(shard_id):
                 replicas.unsettled.remove(shard_id)
             elif shard_id in garbage or shard_id in repairs:
@@ -238,7 +254,8 @@ class RoundPlanner:
         # A new holder may defer its catch-up. Meanwhile the complete replicas serve reads, so they
         # need the writes that this replica received in a partition.
         replica.compare_at = replica.compare_at or now + REPAIR_DELAY_NS
-        return complete if now >= replica.compare_at else []
+        is_due = now >= replica.compare_at or shard_id in self._partial_transfers
+        return complete if is_due else []
 
     def _membership_key(self, absent: dict[str, AbsentMember]) -> bytes:
         """Return a key that identifies the holders, and the live, leaving and awaited members."""

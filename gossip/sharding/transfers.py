@@ -103,6 +103,8 @@ class Transfers:
 
     Args:
         on_finished: Called with the current time when the queued transfers have moved data.
+        on_partial: Called with a shard and the name of a member that has sent only a part of the
+            shard's missing writes.
     """
 
     def __init__(
@@ -112,7 +114,9 @@ class Transfers:
         replicas: ShardReplicas,
         requests: ShardRequests,
         postponement: Postponement,
+        *,
         on_finished: Callable[[int], None],
+        on_partial: Callable[[int, str], None],
     ) -> None:
         self._membership = shared.membership
         self._placement = placement
@@ -120,6 +124,7 @@ class Transfers:
         self._requests = requests
         self._postponement = postponement
         self._on_finished = on_finished
+        self._on_partial = on_partial
         self.moves: deque[Move] = deque()
         self.is_active = False
         self.progressed_at = 0
@@ -174,7 +179,7 @@ class Transfers:
             self.moves = deque(move for move in self.moves if move.name != name)
         else:
             version = self._replicas.version
-            self._merge(part for part in response if self._postponement.admit(*part))
+            self._merge(name, (part for part in response if self._postponement.admit(*part)))
             was_push = not fetched
             if was_push or self._replicas.version != version:
                 self.progressed_at = now
@@ -193,11 +198,13 @@ class Transfers:
             (number, stored[number].shard, seen) for number, seen in wanted if number in stored
         )
 
-    def _merge(self, parts: Iterable[tuple[int, MissingWrites]]) -> None:
+    def _merge(self, sender: str, parts: Iterable[tuple[int, MissingWrites]]) -> None:
         held = self._placement.assigned_shards(self._membership.me.name)
         for shard_id, data in parts:
             if has_shard(held, shard_id) or shard_id in self._replicas.by_shard:
                 self._replicas.merge_missing(shard_id, data)
+                if data.is_partial:
+                    self._on_partial(shard_id, sender)
 
     def _on_fetch(
         self, wanted: list[tuple[int, CausalContext]], _: int, respond: Respond, now: int
@@ -205,5 +212,5 @@ class Transfers:
         respond(self._encode(wanted), now)
 
     def _on_push(self, parts: ShardParts, _: int, respond: Respond, now: int) -> None:
-        self._merge(parts)
+        self._merge(self._requests.caller, parts)
         respond([], now)

@@ -80,8 +80,6 @@ A15. A recycled process may keep expired data for `FREEING_SECONDS` after it is 
     process must first detect the failure.
 A16. An exact limiter may lose quota that members have lent to each other, and any quota if a member
     is killed, has no disk or starts from an old copy (COORD-17).
-A17. A repair moves one chunk of a shard every 2 s (SHARD-1). With chunks of a few bytes, a long
-    absence therefore counts as a fault for `SMALL_CHUNK_REPAIR_SECONDS` longer.
 
 Real processes cannot be inspected at one instant, so the soak omits `promises.py`, `garbage.py`,
 pauses, and the operations that need the thresholds of `thresholds.py`.
@@ -90,8 +88,6 @@ pauses, and the operations that need the thresholds of `thresholds.py`.
 from tests.deployments.setups import Setup
 
 AFTERMATH_SECONDS = 5.0
-
-SMALL_CHUNK_REPAIR_SECONDS = 12.0
 
 MAX_BRIEF_FAULT_SECONDS = 1.0
 

@@ -13,13 +13,11 @@ from random import Random
 import trio
 from trio import current_time
 
-from coterie.crdt.types import shard
 from tests.deployments.allowances import (
     COMMIT_DELAY_SECONDS,
     EXPIRY_TOLERANCE_SECONDS,
     FREEING_SECONDS,
     MAX_FREEING_SECONDS,
-    SMALL_CHUNK_REPAIR_SECONDS,
 )
 from tests.deployments.clients import Clients, Partition
 from tests.deployments.faults import DELAYS_SECONDS, DOWNTIMES_SECONDS, FAULTS, Injector
@@ -332,8 +330,6 @@ class Operator:
                 await clients.shards.flood(writer)
             await trio.sleep(12)
             heal()
-            if self._setup.uses_shards and shard.MAX_SHARD_TRANSFER_BYTES < 1000:
-                await trio.sleep(SMALL_CHUNK_REPAIR_SECONDS)
 
     async def overwrite_bursts(self) -> None:
         """Overwrite the same keys at several hosts, during outages of one host and after them."""

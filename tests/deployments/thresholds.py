@@ -1,6 +1,6 @@
 """The low thresholds with which a short history reaches the code for much data and long waits.
 
-No promise depends on any of these values, except for the time that a repair takes (A17).
+No promise depends on any of these values.
 """
 
 from __future__ import annotations
