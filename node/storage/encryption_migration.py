@@ -13,21 +13,16 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Mapping, Sequence
-from contextlib import closing
 from itertools import chain
-from pathlib import Path
 
 from coterie.node.storage import checksum
 from coterie.node.storage.checksum import Checksum
 from coterie.node.storage.encryption import DiskKey
-from coterie.node.storage.files import LEGACY_FORMAT
-from coterie.node.storage.foreign_files import is_foreign
 from coterie.node.storage.records import (
     IN_USE_KEY,
     INSERT,
     MAX_ROWS_PER_STATEMENT,
     batches,
-    file_id_of,
     read_verified,
     stored_key_id,
 )
@@ -45,20 +40,12 @@ def read_and_migrate(
     Returns the records and their checksum after the migration.
     """
     records, current = read_verified(database, file_id, keys)
-    if keys and not _is_migrated(database, keys[0]):
+    if keys and not is_migrated(database, keys[0]):
         current = _reencrypt(database, file_id, keys[0], records)
     return records, current
 
 
-def encrypt_legacy_database(path: Path, keys: Sequence[DiskKey]) -> None:
-    """Migrate the copy of the database that is kept for a downgrade to 0.1.0, if it exists."""
-    if keys and path.exists() and not is_foreign(path, LEGACY_FORMAT):
-        with closing(sqlite3.connect(path, isolation_level=None)) as database:
-            if not _is_migrated(database, keys[0]):
-                read_and_migrate(database, file_id_of(path), keys)
-
-
-def _is_migrated(database: sqlite3.Connection, key: DiskKey) -> bool:
+def is_migrated(database: sqlite3.Connection, key: DiskKey) -> bool:
     """Return whether all data in the database, including free pages, is encrypted with `key`."""
     (has_remnants,) = database.execute("PRAGMA user_version").fetchone()
     return stored_key_id(database) == key.id and not has_remnants

@@ -1,0 +1,38 @@
+"""Keeps a copy of a database of release 0.1.0, because that release cannot read later formats.
+
+The copy allows a downgrade. It is encrypted at rest in the same way as the database.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+
+from coterie.node.storage.checksum import CHECKSUM_KEY
+from coterie.node.storage.encryption import DiskKey
+from coterie.node.storage.encryption_migration import is_migrated, read_and_migrate
+from coterie.node.storage.file_owners import open_private
+from coterie.node.storage.files import LEGACY_FORMAT
+from coterie.node.storage.foreign_files import is_foreign
+from coterie.node.storage.records import file_id_of
+
+
+def copy_legacy_database(database: sqlite3.Connection, path: Path) -> None:
+    """Copy `database` to `path` if release 0.1.0 has written it, and no copy exists yet."""
+    execute = database.execute
+    has_records = execute("SELECT 1 FROM records LIMIT 1").fetchone()
+    has_checksum = execute("SELECT 1 FROM records WHERE key = ?", (CHECKSUM_KEY,)).fetchone()
+    if has_records and not has_checksum and not path.exists():
+        os.close(open_private(str(path), os.O_RDWR | os.O_CREAT))
+        execute("VACUUM INTO ?", (str(path),))
+
+
+def encrypt_legacy_database(path: Path, keys: Sequence[DiskKey]) -> None:
+    """Encrypt the copy at `path` with the first of `keys`, if the copy exists."""
+    if keys and path.exists() and not is_foreign(path, LEGACY_FORMAT):
+        with closing(sqlite3.connect(path, isolation_level=None)) as database:
+            if not is_migrated(database, keys[0]):
+                read_and_migrate(database, file_id_of(path), keys)
