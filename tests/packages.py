@@ -44,7 +44,8 @@ def need_packages(config, *packages):
 def missing_package(error):
     """Return the import name of the third-party package whose absence caused `error`, or None."""
     while error is not None and not isinstance(error, ModuleNotFoundError):
-        error = error.__cause__ or error.__context__
+        # Follow only `raise ... from`. Any other error during the handling is a failure of its own.
+        error = (error.__cause__ or error.__context__) if error.__suppress_context__ else None
     if error is None or error.name is None:
         return None
     package = error.name.partition(".")[0]

@@ -110,6 +110,12 @@ def test_missing_package_is_skipped_unless_packages_are_required(run_pytest, tmp
     assert "ERROR tests/core/test_optional.py" in run_pytest("--require-packages").stdout
 
 
+def test_failure_in_a_fallback_for_a_missing_package_is_no_skip(run_pytest, tmp_path):
+    source = "def test_it():\n try: import absent_package\n except ImportError: assert False"
+    (tmp_path / "tests/core/test_optional.py").write_text(source)
+    assert "FAILED tests/core/test_optional.py" in run_pytest().stdout
+
+
 def test_missing_module_of_an_installed_package_is_an_error(run_pytest, tmp_path):
     (tmp_path / "tests/core/test_mistaken.py").write_text("import coterie.absent_module")
     assert "ERROR tests/core/test_mistaken.py" in run_pytest().stdout
