@@ -104,8 +104,17 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
             path = self._prefix + encode_component(encode_key(key))
             if (leaf := self._kernel.key_index.first(path, path)) is not None:
                 kind = TYPES[leaf[len(path)]]
-                return kind.view_of(self._kernel, leaf[: len(path) + 1], self._root).value
+                value = kind.view_of(self._kernel, leaf[: len(path) + 1], self._root).value
+                if value or self._exists(path):
+                    return value
         raise KeyError(key)
+
+    def _exists(self, path: bytes) -> bool:
+        """Return whether a value exists at `path`.
+
+        A value that expires while it is being read appears empty, so readers check it again.
+        """
+        return self._kernel.key_index.first(path, path) is not None
 
     def items(self) -> ItemsView[StoredKey, Any]:
         """Return a snapshot of the entries."""
@@ -168,6 +177,11 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
                     maps.append((path, inner))
                 else:
                     parent[name] = kind.view_of(self._kernel, path, self._root).value
+                    if not parent[name] and not self._exists(path):
+                        return self.value
+            if not parent and parent is not values:
+                # A nested map exists only while it has a key, so its last key has just expired.
+                return self.value
         return values
 
     @classmethod

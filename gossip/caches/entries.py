@@ -104,9 +104,12 @@ class CacheEntries:
             return value
         return detached(value) if live[0].token is None else self._sum(live)
 
-    def _sum(self, live: Sequence[Version]) -> int:
+    def _sum(self, live: Sequence[Version]) -> int | None:
+        """Return the integer that `live` describes, or None if it has expired in the meantime."""
         base, _token = live[0].value
-        return int(base + sum(self._versions(total)[0].value for total in self._total_keys(live)))
+        increments = sum(self._versions(total)[0].value for total in self._total_keys(live))
+        # The totals expire with the integer, so the sum may have missed them.
+        return int(base + increments) if self._is_live(live[0]) else None
 
     def ttl(self, key: Key) -> float | None:
         """Return the remaining lifetime of `key`: 0 if it is missing, and None if it has no TTL."""
@@ -115,7 +118,8 @@ class CacheEntries:
             return 0
         if live[0].expires_at == NO_LIMIT:
             return None
-        return (live[0].expires_at * EXPIRY_UNIT_NS - self._store.clock.current_time()) / 1e9
+        remaining = live[0].expires_at * EXPIRY_UNIT_NS - self._store.clock.current_time()
+        return max(0, remaining) / 1e9
 
     def dots(self, key: Key) -> list[Dot]:
         """Return the dots of the stored writes of `key`, including deletes and expired writes."""

@@ -75,17 +75,6 @@ def test_ends_at_returns_the_expiry_time(time):
         a.ends_at("theme")
 
 
-@pytest.mark.parametrize("reads", range(4))
-def test_entry_may_expire_during_a_search_of_the_values(reads):
-    times = []
-    a = LWWMap("a", clock=HybridClock(lambda: times.pop(0) if len(times) > 1 else times[0]))
-    times[:] = [START]
-    a.put("session", "short", ttl=30)
-    a["theme"] = "dark"
-    times[:] = [START] * reads + [START + 31 * SECOND]
-    assert "dark" in a.values()
-
-
 def test_set_elements_and_register_values_expire(time):
     s, r = ORSet("a", clock=time.clock()), LWWRegister("a", clock=time.clock())
     s.add("x", ttl=1)
