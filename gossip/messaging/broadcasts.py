@@ -170,6 +170,8 @@ class Broadcasts:
         )
         self._in_flight: deque[EventInFlight] = deque()
         self._in_flight_bytes = 0
+        self.last_large_event = 0
+        """The sequence number of the latest local event that has several parts."""
         self._stream_starts: dict[str, ReceiverStart] = {}
         """For each member, the first local event that it must receive."""
         self._table_version = -1
@@ -210,6 +212,10 @@ class Broadcasts:
         is_queued = self._own.highest and self._transport.has_unsent_frames()
         return self._bursts.is_idle and not is_queued
 
+    def is_in_transit(self, large_event: int, now: int) -> bool:
+        """Return whether a responsive receiver may still lack a part of the local `large_event`."""
+        return self._bursts.sent < large_event or self._bursts.awaits_ack(large_event, now)
+
     def publish(
         self, event: Event, now: int, on_numbered: Callable[[Any, int], None] = lambda *_: None
     ) -> int:
@@ -243,6 +249,8 @@ class Broadcasts:
         own.highest = event.sequence
         own.next = event.sequence + 1
         self.counts["sent"] += 1
+        if len(frames) > 1:
+            self.last_large_event = event.sequence
         is_burst = own.count_arrival(now // self._timing.gossip_interval)
         has_unsent_events = self._bursts.sent < first - 1
         if is_burst or len(frames) > 1 or has_unsent_events:

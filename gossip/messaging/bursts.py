@@ -87,6 +87,12 @@ class Bursts:
         acks = self._receiver_acks.values()
         return min((ack.sequence for ack in acks if ack.advanced_at > cutoff), default=self.sent)
 
+    def awaits_ack(self, sequence: int, now: int) -> bool:
+        """Return whether a live, responsive receiver has yet to acknowledge event `sequence`."""
+        cutoff = now - BURST_ACK_TIMEOUT_NS
+        acks = (self._receiver_acks.get(other.name) for other in self._membership.others())
+        return any(ack and ack.sequence < sequence and ack.advanced_at > cutoff for ack in acks)
+
     def skipped_members(self) -> list[Claim]:
         """Return the members of a large cluster to which the latest burst was not sent."""
         others = self._membership.others()
