@@ -164,6 +164,7 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
         values: dict[Key, Any] = {}
         # Use an explicit stack, because maps can nest deeper than Python's recursion limit.
         maps = [(self._prefix, values)]
+        nested = []
         while maps:
             prefix, parent = maps.pop()
             for key, path in sections(self._kernel.key_index, prefix):
@@ -175,13 +176,15 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
                     inner = dict[Key, Any]()
                     parent[name] = inner
                     maps.append((path, inner))
+                    nested.append((parent, name))
                 else:
-                    parent[name] = kind.view_of(self._kernel, path, self._root).value
-                    if not parent[name] and not self._exists(path):
-                        return self.value
-            if not parent and parent is not values:
-                # A nested map exists only while it has a key, so its last key has just expired.
-                return self.value
+                    value = kind.view_of(self._kernel, path, self._root).value
+                    if value or self._exists(path):
+                        parent[name] = value
+        # A nested map exists only while it has a key, so an empty map has expired during this read.
+        for parent, name in reversed(nested):
+            if not parent[name]:
+                del parent[name]
         return values
 
     @classmethod
