@@ -391,11 +391,16 @@ class Agent:
             return True
         server.pause()
         self._stop_node()
-        # A disk that is nearly full stops one node after another. If this restart fails, the cause
-        # may lie in the process.
-        if not is_replaced:
+        if is_replaced:
+            return self._is_service
+        if self._is_service:
             self.try_to_start_node()
-        return self._is_service or self.is_running
+            return True
+        # A disk that is nearly full stops one node after another. If this restart fails, the cause
+        # may lie in the process, so the held requests go to the next agent instead of failing.
+        with suppress(Exception):
+            self.start_node()
+        return self.is_running
 
     def _would_fail_too(self, fingerprint: str) -> bool:
         """Return whether the agent of a worker would fail to start, as this agent has."""
