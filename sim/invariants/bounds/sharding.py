@@ -66,6 +66,7 @@ def _replicas(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "shards", len(replicas.by_shard), SHARDS
     yield "unsettled shards", len(replicas.unsettled), SHARDS
     yield "shards that await repair", len(rebalancer._planner._awaiting_repair), SHARDS
+    yield "partial shard transfers", len(rebalancer._planner._partial_transfers), SHARDS
     yield "unmeasured shards", len(replicas._unmeasured), len(replicas.by_shard)
     yield "waiting replica lookups", len(rebalancer._lookup._waiting), MAX_WAITING_REQUESTS
 
