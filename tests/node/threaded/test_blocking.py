@@ -293,9 +293,10 @@ def test_unexpected_error_of_the_node_is_logged_with_its_traceback(monkeypatch, 
     def wake(*_):
         raise KeyError("p6")
 
-    with pytest.raises(NodeError, match="the node has failed"), BlockingNode(config("a")):  # noqa: PT012
+    # The node "a" of an earlier test may still be logging its own end.
+    with pytest.raises(NodeError, match="the node has failed"), BlockingNode(config("buggy")):  # noqa: PT012
         monkeypatch.setattr(Peer, "wake", wake)
-        until(lambda: "the node a has stopped" in caplog.text)
+        until(lambda: "the node buggy has stopped" in caplog.text)
     assert "KeyError: 'p6'" in caplog.text
     assert "in wake" in caplog.text
 
