@@ -80,6 +80,8 @@ A15. A recycled process may keep expired data for `FREEING_SECONDS` after it is 
     process must first detect the failure.
 A16. An exact limiter may lose quota that members have lent to each other, and any quota if a member
     is killed, has no disk or starts from an old copy (COORD-17).
+A17. If a new cluster loses its majority before a survivor has compared its clock with a majority,
+    the survivors may keep expired data until the lost members return.
 
 Real processes cannot be inspected at one instant, so the soak omits `promises.py`, `garbage.py`,
 pauses, and the operations that need the thresholds of `thresholds.py`.

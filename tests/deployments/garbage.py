@@ -37,6 +37,13 @@ def find_names(process: Process, names: list[str]) -> list[bytes]:
     return [key for key in (*store.entries, *store.removals) if any(t in key for t in texts)]
 
 
+def has_met_majority_of_clocks(process: Process) -> bool:
+    """Return whether a majority has ever confirmed the time, without making the clock update."""
+    clock = process.runtime.peer.components.clock
+    has_confirmation = clock._majority_offset is not None or clock._inherited is not None
+    return has_confirmation or clock._knows_majority()
+
+
 def _to_wall(process: Process, time: float) -> float:
     return process.runtime.peer.store.clock.wall() - (current_time() - time) * SECOND
 

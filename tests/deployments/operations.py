@@ -22,6 +22,7 @@ from tests.deployments.allowances import (
 from tests.deployments.clients import Clients, Partition
 from tests.deployments.faults import DELAYS_SECONDS, DOWNTIMES_SECONDS, FAULTS, Injector
 from tests.deployments.fleet import Process
+from tests.deployments.garbage import has_met_majority_of_clocks
 from tests.deployments.orchestrator import Orchestrator
 from tests.deployments.recovery import Recovery
 from tests.deployments.setups import SLOW_COMMIT_SECONDS
@@ -359,7 +360,11 @@ class Operator:
         with self._timeline.fault(f"loss of the host {host}", is_split=True):
             heal = fleet.isolate([host])
             await orchestrator.kill(fleet.on(host), lost_disks=fleet.on(host))
-            await self._restart_until_freed(self._restart_survivors)
+            survivors = [each for each in fleet.running if each.node]
+            if all(map(has_met_majority_of_clocks, survivors)):
+                await self._restart_until_freed(self._restart_survivors)
+            else:
+                await self._restart_survivors()  # A17
             heal()
             await self._start(host)
             await orchestrator.wait_until_ready()
