@@ -398,8 +398,11 @@ class Agent:
             return True
         # A disk that is nearly full stops one node after another. If this restart fails, the cause
         # may lie in the process, so the held requests go to the next agent instead of failing.
-        with suppress(Exception):
+        try:
             self.start_node()
+        except Exception:
+            # If the cause persists, the next agent reports it to the workers.
+            log.debug("cannot restart the node, so this agent exits", exc_info=True)
         return self.is_running
 
     def _would_fail_too(self, fingerprint: str) -> bool:
