@@ -564,11 +564,14 @@ class Store(TrackingKernel):
         return encode(STORE, Fragment({}, seen), relative=True)
 
     def keys_changed_since(self, position: bytes, max_keys: int) -> list[bytes] | None:
-        """Return the keys that have changed since the token `position`.
+        """Return the keys that updates have changed since the token `position`.
+
+        An expiry is not an update, so the caller must check for expired entries and hidden names.
 
         Returns:
             The keys, ordered by their latest change for each replica. None if there are more than
-            `max_keys` keys, or if the history no longer reaches back to `position`.
+            `max_keys` keys, if the history no longer reaches back to `position`, or if this store
+            lacks updates that `position` includes.
 
         Raises:
             CrdtError: `position` is malformed.
@@ -577,12 +580,10 @@ class Store(TrackingKernel):
             seen = self.decode(position).known
         except UnknownBaseline:
             return None
-        changed = self.update_log.keys_since(seen, max_keys)
-        if changed is None:
+        if not self.context.covers(seen):
             return None
-        # Hiding has no dot, so the subscriber may have missed it.
-        changed.update(dict.fromkeys(islice(self.hidden.all_keys(), max_keys + 1)))
-        return list(changed) if len(changed) <= max_keys else None
+        changed = self.update_log.keys_since(seen, max_keys)
+        return None if changed is None else list(changed)
 
     # Persistence. The node saves key-value records, which `StoreRecords` builds.
 

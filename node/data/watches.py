@@ -24,8 +24,8 @@ import trio
 
 from coterie import crdt
 from coterie.crdt.core import paths
-from coterie.crdt.core.expiry import latest_value
-from coterie.crdt.core.keys import decode_key
+from coterie.crdt.core.expiry import EXPIRY_UNIT_NS, NO_LIMIT, latest_value
+from coterie.crdt.core.keys import decode_key, encode_key, escape
 from coterie.crdt.core.values import DELETED, key_to_element
 from coterie.crdt.store.store import INTERNAL, parse_key
 from coterie.gossip.expiry.deadlines import CUTOFFS_SECTION, DEADLINES_SECTION, data_prefix
@@ -49,6 +49,7 @@ from coterie.node.data.subscriptions import (
     lazy_value_changed,
 )
 from coterie.node.data.typed_values import Converter
+from coterie.node.data.watch_expiry import EarliestExpiry
 from coterie.node.errors import NodeClosed
 
 PAUSE_SECONDS_PER_LEAF = 20e-6
@@ -63,6 +64,28 @@ MIN_PRUNE_THRESHOLD = 64
 
 HIDDEN_NAMES_MARK = "."
 """Starts a position at which expired names were hidden. Base64 decoding skips this character."""
+
+EXPIRY_DIGITS = ".~"
+"""The binary digits of the expiry time that ends a position. A zero means that nothing expires.
+
+Base64 decoding skips these characters too, so earlier releases accept the position.
+"""
+
+
+def _format_expiry(time: int) -> str:
+    """Return the end of a position, for an `EarliestExpiry.time`."""
+    if not time:
+        return ""
+    digits = "0" if time == NO_LIMIT else f"{time:b}"
+    return digits.translate(str.maketrans("01", EXPIRY_DIGITS))
+
+
+def _parse_expiry(position: str) -> int:
+    """Return the `EarliestExpiry.time` of `position`, or 0 if the position has no such time."""
+    digits = position.removeprefix(position.rstrip(EXPIRY_DIGITS))
+    if not digits:
+        return 0
+    return int(digits.translate(str.maketrans(EXPIRY_DIGITS, "01")), 2) or NO_LIMIT
 
 
 def is_user_name(name: str) -> bool:
@@ -151,7 +174,7 @@ class Watchers:
                 matches += self._by_prefix[name[:length]]
         if matches and is_user_name(name):
             for watcher in matches:
-                watcher.notice(watched_key)
+                watcher._notice(key, watched_key)
             if is_hidden:
                 self._expired_keys.add(key)
 
@@ -193,42 +216,54 @@ class Watcher(Reader[Change]):
         """The store's causal context at the last moment when the subscriber was caught up."""
         self._had_hidden_names = False
         """Whether the store had hidden names at that moment, or at any later read."""
+        self._key_prefix = data_prefix(self.prefix) if exact else escape(encode_key(self.prefix))
+        self._expiry = EarliestExpiry(store, self._key_prefix)
         self.ready.set()
         if since is not None:
             self._resume(since)
 
     def _resume(self, since: str) -> None:
-        """Resume from the position `since`, if the store still knows the later changes."""
+        """Resume from the position `since`, unless the subscriber needs a snapshot."""
+        store = self._store
         try:
             position = urlsafe_b64decode(since.encode("ascii"))
-            changed = self._store.keys_changed_since(position, MAX_PENDING)
-            if changed is not None:
-                self._delivered = self._store.decode(position).known
+            changed = store.keys_changed_since(position, MAX_PENDING)
         except (ValueError, crdt.CrdtError):
             raise ValueError(f"{since[:40]!r} is not a valid watch position") from None
-        if changed is not None:
-            self._had_hidden_names = since.startswith(HIDDEN_NAMES_MARK)
-            if self._had_hidden_names:
-                changed += self._possibly_revealed_keys(changed)
-            self._needs_snapshot = False
-            for key in changed:
-                name, kind, section = parse_key(key)
-                if is_user_name(name) and self._matches(name):
-                    self.notice(section if kind is crdt.ORMap else key)
+        expires_at = _parse_expiry(since)
+        if changed is None or expires_at * EXPIRY_UNIT_NS <= store.clock.current_time():
+            return
+        if self._has_expired_names(changed):
+            return
+        self._had_hidden_names = since.startswith(HIDDEN_NAMES_MARK)
+        if self._had_hidden_names:
+            # A change of its deadline or its cutoffs may have revealed the keys of a name.
+            for name in self._names_with_records(changed, DEADLINES_SECTION, CUTOFFS_SECTION):
+                changed += store.keys(data_prefix(name))
+        self._delivered = store.decode(position).known
+        self._expiry.time = expires_at
+        self._needs_snapshot = False
+        for key in changed:
+            name, kind, section = parse_key(key)
+            if is_user_name(name) and self._matches(name):
+                self._notice(key, section if kind is crdt.ORMap else key)
 
-    def _possibly_revealed_keys(self, changed: list[bytes]) -> list[bytes]:
-        """Return the keys of the watched names whose expiry records are in `changed`.
+    def _has_expired_names(self, changed: list[bytes]) -> bool:
+        """Return whether a watched name is hidden, or its expiry has removed `changed` keys."""
+        if any(prefix.startswith(self._key_prefix) for prefix in self._store.hidden.names):
+            return True
+        names = set(self._names_with_records(changed, CUTOFFS_SECTION))
+        return any(name in names for name, _, _ in map(parse_key, changed))
 
-        These records are a name's deadline, and its cutoffs, which say which writes have expired.
-        """
+    def _names_with_records(self, changed: list[bytes], *sections: bytes) -> list[str]:
+        """Return the watched names whose expiry records in `sections` are among `changed`."""
         names = dict.fromkeys(
             str(decode_key(key.removeprefix(section)))
             for key in changed
-            for section in (DEADLINES_SECTION, CUTOFFS_SECTION)
+            for section in sections
             if key.startswith(section)
         )
-        prefixes = map(data_prefix, filter(self._matches, names))
-        return [key for prefix in prefixes for key in self._store.keys(prefix)]
+        return list(filter(self._matches, names))
 
     def _matches(self, name: str) -> bool:
         return name == self.prefix if self._is_exact else name.startswith(self.prefix)
@@ -250,7 +285,8 @@ class Watcher(Reader[Change]):
         Changes that were read since the subscriber was last caught up may be delivered again.
         """
         mark = HIDDEN_NAMES_MARK if self._had_hidden_names or self._store.hidden.names else ""
-        return mark + urlsafe_b64encode(self._store.position(self._delivered)).decode("ascii")
+        context = urlsafe_b64encode(self._store.position(self._delivered)).decode("ascii")
+        return mark + context + _format_expiry(self._expiry.time)
 
     @property
     def caught_up(self) -> bool:
@@ -264,16 +300,22 @@ class Watcher(Reader[Change]):
     def _advance_position(self) -> None:
         if not self._pending and not self._missed:
             self._delivered = self._store.context.copy()
+            self._expiry.advance()
             self._had_hidden_names = False
         if self._store.hidden.names:
             self._had_hidden_names = True
 
     def notice(self, key: bytes) -> None:
         """Record that the watched `key` has changed."""
+        self._notice(key, key)
+
+    def _notice(self, leaf_key: bytes, key: bytes) -> None:
+        """Record a change of `leaf_key`, to be reported as a change of `key`."""
         if self._needs_snapshot:
             # The upcoming snapshot will include this change.
             return
         self.ready.set()
+        self._expiry.on_change(leaf_key)
         # Move the key to the end: its latest value may depend on the other pending changes.
         self._pending.pop(key, None)
         self._pending[key] = None
@@ -314,6 +356,7 @@ class Watcher(Reader[Change]):
             return None
         self._needs_snapshot = False
         self._pending.clear()
+        self._expiry = EarliestExpiry(self._store, self._key_prefix)
         self._advance_position()
         self._mirrors = {}
         # A name sorts before the longer names that start with it.

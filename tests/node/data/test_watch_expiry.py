@@ -1,8 +1,12 @@
-"""A watch reports expired entries as removals."""
+"""A watch reports expired entries as removals, and resumes with a snapshot if it may miss some."""
 
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+
+import pytest
 import trio
 
-from coterie.crdt import HybridClock, LWWMap, ORSet, Store
+from coterie.crdt import HybridClock, LWWMap, ORMap, ORSet, Store
+from coterie.node.data import watch_expiry
 from coterie.node.data.subscriptions import (
     NO_ITEM,
     ElementAdded,
@@ -11,7 +15,7 @@ from coterie.node.data.subscriptions import (
     EntryPut,
     Snapshot,
 )
-from coterie.node.data.watches import Watcher
+from coterie.node.data.watches import Watcher, Watchers
 from coterie.sim.app import SimulatedCluster
 from tests.node.simulated import simulated
 
@@ -69,3 +73,129 @@ async def test_resumed_watch_reports_a_name_that_an_extension_has_revealed():
         cluster.heal()
         assert await anext(watch) == EntryPut("cart", "k", 1)
         assert cluster["n1"].watch("cart", since=position).poll() == EntryPut("cart", "k", 1)
+
+
+@pytest.mark.parametrize("seconds", [1.1, 120], ids=["hidden", "removed"])
+@simulated
+async def test_expired_name_causes_a_snapshot_only_for_its_watchers(seconds):
+    async with SimulatedCluster(2) as cluster:
+        cart = await watch_expiring_cart(cluster)
+        other = cluster["n1"].watch("car", exact=True)
+        other.poll()
+        assert cluster["n1"].watch("cart", since=cart.position).poll() is NO_ITEM
+        await trio.sleep(seconds)
+        for node in (cluster["n0"], cluster["n1"]):
+            assert node.watch("cart", since=cart.position).poll() == Snapshot({})
+            assert node.watch("car", exact=True, since=other.position).poll() is NO_ITEM
+
+
+class Member:
+    """A store with watchers and a manual clock."""
+
+    def __init__(self):
+        self.now = 10**18
+        self.start("first", {})
+
+    def start(self, replica, disk):
+        self.store = Store(replica, HybridClock(lambda: self.now))
+        self.store.load({key: value for key, value in disk.items() if value is not None})
+        self.watchers = Watchers()
+        self.store.on_change = self.watchers.notice
+
+    def put(self, name, key, ttl=None):
+        self.store.open(name, LWWMap).put(key, 1, ttl=ttl)
+
+    def watch(self, since=None, prefix="m"):
+        watcher = Watcher(self.store, prefix, since)
+        self.watchers.add(watcher)
+        return watcher
+
+    def pass_time(self, seconds):
+        self.now += seconds * 10**9
+        self.store.expiries.hide()
+        for key in list(self.store.queues.newly_expired):
+            self.store.drop_expired(key, include_unstable=True)
+
+
+def read(watcher):
+    return list(iter(watcher.poll, NO_ITEM))
+
+
+def last_position(watcher):
+    read(watcher)
+    return watcher.position
+
+
+EXPIRING_WRITES = {
+    "map": lambda store: store.open("m", LWWMap).put("k", 1, ttl=5),
+    "set": lambda store: store.open("m", ORSet).add("k", ttl=5),
+    "nested": lambda store: store.open("m", ORMap).set("inner").add("k", ttl=5),
+}
+
+
+@pytest.mark.parametrize("kind", EXPIRING_WRITES)
+@pytest.mark.parametrize("source", ["snapshot", "change", "resumption"])
+def test_dropped_entry_causes_a_snapshot_after_a_restart(kind, source):
+    member = Member()
+    watcher = member.watch()
+    since = last_position(watcher)
+    EXPIRING_WRITES[kind](member.store)
+    if source != "change":
+        watcher = member.watch(since if source == "resumption" else None)
+    since = last_position(watcher)
+    member.pass_time(4)
+    assert read(member.watch(since)) == []
+    member.pass_time(1)
+    member.start("second", dict(member.store.take_records()))
+    assert read(member.watch(since)) == [Snapshot({})]
+
+
+@pytest.mark.parametrize(("prefix", "other"), [("m", "other"), ("", "\0coterie other")])
+def test_unrelated_reported_and_renewed_expiries_cause_no_snapshot(prefix, other):
+    member = Member()
+    member.put(other, "k", ttl=3)
+    member.put("m", "reported", ttl=0.5)
+    member.put("m", "renewed", ttl=2)
+    watcher = member.watch(prefix=prefix)
+    read(watcher)
+    member.pass_time(1)
+    assert read(member.watch(watcher.position, prefix)) == [Snapshot({"m": {"renewed": 1}})]
+    read(watcher)
+    member.put("m", "renewed", ttl=1000)
+    since = last_position(watcher)
+    member.pass_time(10)
+    member.put("m", "new")
+    assert read(member.watch(since, prefix)) == [EntryPut("m", "new", 1)]
+
+
+def test_watch_of_too_many_keys_to_scan_notices_an_expiry(monkeypatch):
+    monkeypatch.setattr(watch_expiry, "MAX_SCANNED_KEYS", 2)
+    member = Member()
+    for key, ttl in {"a": 9, "b": 9, "c": 0.5}.items():
+        member.put("m", key, ttl)
+    since = last_position(member.watch())
+    assert read(member.watch(since)) == []
+    member.pass_time(1)
+    assert read(member.watch(since)) == [Snapshot({"m": {"a": 1, "b": 1}})]
+
+
+@pytest.mark.parametrize("has_disk", [False, True])
+def test_lost_write_causes_a_snapshot(has_disk):
+    member = Member()
+    member.put("m", "saved")
+    disk = dict(member.store.take_records()) if has_disk else {}
+    member.put("m", "lost")
+    since = last_position(member.watch())
+    member.start("second", disk)
+    # The snapshot stays due until the subscriber has read it.
+    for position in (since, member.watch(since).position):
+        assert read(member.watch(position)) == [Snapshot({"m": {"saved": 1}} if has_disk else {})]
+
+
+def test_positions_are_compatible_with_those_without_an_expiry_time():
+    member = Member()
+    member.put("m", "k", ttl=1)
+    context = member.store.position(member.store.context)
+    assert urlsafe_b64decode(last_position(member.watch())) == context
+    member.pass_time(1)
+    assert read(member.watch(urlsafe_b64encode(context).decode())) == [Snapshot({})]
