@@ -26,7 +26,7 @@ from threading import Thread
 from types import FrameType
 from typing import Any
 
-from coterie.agent.client import AgentUnreachableError, Client
+from coterie.agent.client import DEFAULT_TIMEOUT, AgentUnreachableError, Client
 from coterie.cli import signals
 from coterie.cli.subcommands.common import (
     Subparsers,
@@ -38,11 +38,6 @@ from coterie.cli.subcommands.common import (
 from coterie.cli.subcommands.long_running import Retrier, warn
 from coterie.node.commands.process_groups import has_process_groups, signal_group, terminate_group
 from coterie.node.errors import NodeError
-
-HEARTBEAT_TIMEOUT_SECONDS = 25.0
-"""Leadership counts as lost after this long without data from the agent, which sends a keep-alive
-comment every ten seconds.
-"""
 
 KILL_AFTER_SECONDS = 10.0
 """The default for `--kill-after`: the grace period between SIGTERM and SIGKILL."""
@@ -123,7 +118,10 @@ def _lead(args: argparse.Namespace, events: SimpleQueue[Event | Exception]) -> i
     try:
         first = events.get(timeout=args.timeout)
     except Empty:
-        raise NodeError(f"timed out: another member is the leader of {args.name!r}") from None
+        reason = f"another member is the leader of {args.name!r}"
+        if args.majority:
+            reason = f"either the agent sees no majority, or {reason}"
+        raise NodeError(f"timed out: {reason}") from None
     if isinstance(first, Exception):
         raise first
     environment = os.environ | {"COTERIE_TERM": first["term"], "COTERIE_AGENT": first["agent"]}
@@ -146,6 +144,7 @@ class Candidacy:
         self._args = args
         self._path = "v1", "leaders", args.name
         self._id = ""
+        self._has_resigned = False
         self._query = {
             "majority": "true" if args.majority else None,
             # If this process is killed, the agent keeps leadership until the watchdog has stopped
@@ -160,9 +159,9 @@ class Candidacy:
         retrier = Retrier()
         try:
             while True:
-                with retrier.attempt(), client(self._args, HEARTBEAT_TIMEOUT_SECONDS) as agent:
+                with retrier.attempt(), client(self._args, DEFAULT_TIMEOUT) as agent:
                     try:
-                        if self._campaign(agent):
+                        if self._campaign(agent) or self._has_resigned:
                             return
                     finally:
                         was_stream_opened = bool(agent.streams)
@@ -232,6 +231,7 @@ class Candidacy:
 
     def resign(self) -> None:
         """Withdraw the candidacy, so that another member can be elected. Ignores errors."""
+        self._has_resigned = True
         with suppress(NodeError, OSError), client(self._args, RESIGN_TIMEOUT_SECONDS) as agent:
             agent.request("DELETE", *self._path, self._id)
 

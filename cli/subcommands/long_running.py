@@ -19,6 +19,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from coterie.agent.client import (
+    DEFAULT_TIMEOUT,
     AgentProblemError,
     AgentUnreachableError,
     AgentUntrustedError,
@@ -27,11 +28,6 @@ from coterie.agent.client import (
 from coterie.cli.output import describe_os_error, print_error
 from coterie.cli.subcommands.common import client
 from coterie.node.errors import NodeError
-
-STREAM_IDLE_TIMEOUT_SECONDS = 60.0
-"""A stream counts as dead after this long without data. The agent sends a keep-alive comment every
-ten seconds.
-"""
 
 RETRY_INTERVAL_SECONDS = 1.0
 
@@ -123,7 +119,7 @@ def reconnecting_stream(
     has_left = False
     deadline = math.inf
     while time.monotonic() < deadline:
-        with retrier.attempt(), client(args, STREAM_IDLE_TIMEOUT_SECONDS) as agent:
+        with retrier.attempt(), client(args, DEFAULT_TIMEOUT) as agent:
             closed_cleanly = False
             try:
                 yield from open_stream(agent)

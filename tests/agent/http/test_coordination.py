@@ -127,7 +127,7 @@ def test_candidate_that_closed_without_leading_can_still_be_deleted(agents, topi
         leading = first.hold("v1", "leaders", topic)
         assert next(leading)["kind"] == "leading"
         query = {"candidate": "b", "linger": "30s"}
-        with second._open_response("POST", ("v1", "leaders", topic), query) as response:
+        with second._open_response("POST", ("v1", "leaders", topic), query) as (response, _):
             assert response.status == 200
         # The agent notices the closed connection while it serves this request.
         ok(one, "GET", f"/v1/leaders/{topic}")
@@ -141,7 +141,7 @@ def test_lease_of_a_candidate_that_closed_without_leading_expires(agents, topic)
         query = {"candidate": "b", "linger": "1ms"}
         with (
             Client(one.http) as second,
-            second._open_response("POST", ("v1", "leaders", topic), query) as response,
+            second._open_response("POST", ("v1", "leaders", topic), query) as (response, _),
         ):
             assert response.status == 200
         ok(one, "GET", f"/v1/leaders/{topic}")

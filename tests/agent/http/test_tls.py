@@ -311,5 +311,5 @@ def test_client_reads_its_certificates_from_pipes(issuer, tmp_path, monkeypatch,
     for name, pipe in pipes.items():
         os.mkfifo(pipe)
         Thread(target=pipe.write_bytes, args=[files[name].read_bytes()], daemon=True).start()
-    context = Client("https://127.0.0.1", **pipes)._connection._context
+    context = Client("https://127.0.0.1", **pipes)._pool._create()._context
     assert len(context.get_ca_certs()) == 1
