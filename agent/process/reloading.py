@@ -9,6 +9,8 @@ from dataclasses import fields, replace
 from coterie.agent.command_handlers import CommandHandlers, missing_command_warnings
 from coterie.node import internal_api
 from coterie.node.configuration.config import Config
+from coterie.node.coordination.handles import runtime_of
+from coterie.node.discovery.conflicts import find_conflicts
 from coterie.node.errors import ConfigError
 from coterie.node.logs.events import log_event
 from coterie.node.node import Node
@@ -113,8 +115,14 @@ class ConfigReloader:
         # Always reapply `services`, because an API client may have changed or removed a configured
         # service.
         settings = {name: getattr(new, name) for name in names | {"services"}}
+        # `change_settings` begins with the tags, so find every other reason for a refusal first.
+        combined = replace(self._config, **settings)
+        scheduler = runtime_of(node).checks
+        conflicts = find_conflicts(internal_api.peer(node), scheduler, new.services, new.checks)
+        if conflict := next(conflicts, None):
+            raise conflict.error
         internal_api.change_settings(node, settings)
-        self._config = replace(self._config, **settings)
+        self._config = combined
         handlers.apply_settings()
         for message in missing_command_warnings(new):
             log.warning("%s", message.text, extra=message.extra)

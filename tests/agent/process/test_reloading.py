@@ -1,5 +1,6 @@
 """Tests for reloading the configuration on SIGHUP."""
 
+import json
 import os
 import signal
 import subprocess
@@ -102,3 +103,14 @@ def test_queued_events_keep_their_command_after_reload(
         # Opening the FIFO unblocks one command.
         (tmp_path / "gate").write_text("")
         until(lambda text=expected: done.exists() and done.read_text() == text)
+
+
+def test_conflict_with_a_registration_refuses_the_whole_reload(reload):
+    client = reload(INITIAL_CONFIG + "[services.old]", "changed: services")
+    body = json.dumps({"check": {"id": "live", "ttl": "1h"}})
+    client.request("PUT", "v1", "services", "api", "api", body=body)
+    conflicting = UPDATED_CONFIG + '[services.new]\ncheck = { id = "live", ttl = "1h" }'
+    reload(conflicting, "the check 'live' already belongs to 'api'")
+    assert client.get("v1", "tags")["tags"]["role"] == "web"
+    assert [row["name"] for row in client.get("v1", "services")["services"]] == ["api", "old"]
+    client.request("PUT", "v1", "maps", "m", "k", body=json.dumps("x" * 100))
