@@ -77,6 +77,17 @@ function buildRequest({ path, type }, operation, json) {
   }
 }
 
+/** Adds the remaining TTL of `key` in `page` to the arguments of `send`, because a write replaces the TTL.
+ * `shown` is the version that the user has edited, which must not return as a permanent value. */
+async function withTtl([method, route, query, body], page, key, shown) {
+  const { ttl } = await read("v1/dashboard/data", { place: page.path.at(-1).place, key });
+  if (shown?.ttl && !ttl) throw new Error("This value has expired or was replaced. Open it again.");
+  if (ttl && page.path.length > 1) throw new Error("The dashboard cannot edit a nested value that has a TTL.");
+  return [method, route, ttl ? { ...query, ttl: `${ttl.toFixed(3)}s` } : query, body];
+}
+
+const LossyNote = () => html`<span class="soft lossy">Not editable: JSON cannot represent this value</span>`;
+
 const Amount = () => html`<input name="amount" required inputmode="numeric" pattern="[0-9]+"
   defaultValue="1" size="8" aria-label="Amount" title="a non-negative integer" />`;
 
@@ -105,16 +116,19 @@ function Flag({ page, change }) {
     <div class="line"><${EditButton} onClick=${() => change("flag", `${!on}`)}>Turn ${on ? "off" : "on"}<//></div>`;
 }
 
-function Register({ page, change }) {
+function Register({ page, send }) {
+  const set = async ({ value }) => send(...await withTtl(buildRequest(page, "register", asJson(value)), page, "", page));
   const edit = (event) => {
     const field = event.target.form.value;
     field.value = page.text;
     field.focus();
   };
+  // The key discards the edited text when the value expires.
   return html`<pre class="text">${page.text}</pre>
-    <${EditForm} onSend=${({ value }) => change("register", asJson(value))}>
+    <${EditForm} key=${page.ttl ? "expiring" : "permanent"} onSend=${set}>
       <${JsonInput} /><button>Set</button>
-      ${!page.cut_from && html`<button type="button" class="quiet" onClick=${edit}>Edit</button>`}
+      ${page.is_lossy ? html`<${LossyNote} />`
+        : !page.cut_from && html`<button type="button" class="quiet" onClick=${edit}>Edit</button>`}
     <//>`;
 }
 
@@ -123,13 +137,15 @@ function MvRegister({ page, change }, { canWrite }) {
   return html`${hasConflict && html`<p>These values were written concurrently.${canWrite && " Keep one, or set a new value:"}</p>`}
     <ul class="rows">
       ${page.rows.map((row) => html`<li key=${row.text}><pre class="text">${row.text}</pre>
-        ${hasConflict && !row.cut_from && html`<${EditButton} onClick=${() => change("mvregister", row.text)}>Keep<//>`}</li>`)}
+        ${hasConflict && row.is_lossy && html`<${LossyNote} />`}
+        ${hasConflict && !row.cut_from && !row.is_lossy && html`<${EditButton} onClick=${() => change("mvregister", row.text)}>Keep<//>`}</li>`)}
     </ul>
     <${EditForm} onSend=${({ value }) => change("mvregister", asJson(value))}><${JsonInput} /><button>Set</button><//>`;
 }
 
-function SetEditor({ page, change, filter }) {
-  return html`<${EditForm} onSend=${({ element }) => change("add", JSON.stringify(element))}>
+function SetEditor({ page, change, send, filter }) {
+  const add = async ({ element }) => send(...await withTtl(buildRequest(page, "add", JSON.stringify(element)), page, element));
+  return html`<${EditForm} onSend=${add}>
       <input name="element" required placeholder="element" aria-label="Element" /><button>Add</button>
     <//>
     ${filter()}
@@ -175,8 +191,7 @@ class Entry extends Component {
   }
 
   async put({ value }) {
-    const { row, name, send } = this.props;
-    const done = await send("PUT", "v1/maps", { name, key: row.key }, asJson(value));
+    const done = await this.props.put(this.props.row.key, value, this.state.expanded);
     const isUnchanged = this.item.current?.querySelector("textarea")?.value === value;
     if (done && isUnchanged) this.setState({ expanded: null });
     return done;
@@ -189,8 +204,9 @@ class Entry extends Component {
       <bdi class="key"><${Label} text=${row.key} /></bdi>
       ${expanded
         ? html`<${canWrite ? EditForm : Line} keepInput onSend=${(fields) => this.put(fields)}>
-            <${JsonInput} rows=${Math.min(12, 1 + expanded.text.length / 60)} defaultValue=${expanded.text} readonly=${!canWrite || fullLength || !row.is_text} />
+            <${JsonInput} rows=${Math.min(12, 1 + expanded.text.length / 60)} defaultValue=${expanded.text} readonly=${!canWrite || fullLength || expanded.is_lossy || !row.is_text} />
             ${fullLength ? html`<span class="soft">Truncated from ${fullLength.toLocaleString("en")} characters</span>`
+              : expanded.is_lossy ? html`<${LossyNote} />`
               : row.is_text && html`<${EditButton}>Put<//>`}
             <button type="button" class="quiet" onClick=${close}>Close</button>
           <//>`
@@ -206,12 +222,14 @@ class Entry extends Component {
 
 function MapEditor({ page, name, send, filter }) {
   const { place } = page.path.at(-1);
-  return html`<${EditForm} onSend=${({ key, value }) => send("PUT", "v1/maps", { name, key }, asJson(value))}>
+  const put = async (key, value, shown) =>
+    send(...await withTtl(["PUT", "v1/maps", { name, key }, asJson(value)], page, key, shown));
+  return html`<${EditForm} onSend=${({ key, value }) => put(key, value)}>
       <input name="key" placeholder="key" aria-label="Key" /><${JsonInput} /><button>Put</button>
     <//>
     ${filter()}
     <ul class="rows scroll">
-      ${page.rows.map((row) => html`<${Entry} key=${row.start} row=${row} name=${name} place=${place} send=${send} />`)}
+      ${page.rows.map((row) => html`<${Entry} key=${row.start} row=${row} name=${name} place=${place} send=${send} put=${put} />`)}
     </ul>`;
 }
 

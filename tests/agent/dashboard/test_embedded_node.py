@@ -10,6 +10,8 @@ from coterie.agent import attach
 from coterie.agent.access.tokens import generate_token
 from coterie.agent.diagnosis import shard_checks
 from coterie.agent.diagnosis.findings import Finding
+from coterie.crdt.core.values import expiry_of
+from coterie.node import internal_api
 from coterie.node.caches.replicated_cache import ReplicatedCache
 from coterie.node.node import Node
 from tests.agent.dashboard.browser import needs_browser
@@ -154,3 +156,78 @@ def test_slow_response_is_shown_although_the_data_keeps_changing(tab, node):
     assert "Loading…" not in tab.text(".names")
     tab.click(".names button", "visits")
     tab.wait_for_text("Loading…", ".value-pane")
+
+
+@pytest.fixture
+def editor(tab, node, tmp_path):
+    """Return a tab that is logged in with a token that may write."""
+    secret, token = generate_token("write")
+    (tmp_path / "tokens").write_text(token.line())
+    visit(tab, node, http_tokens=tmp_path / "tokens")
+    tab.click("#token")
+    tab.write(secret)
+    tab.press("Enter", 13)
+    return tab
+
+
+def open_name(tab, name):
+    tab.click(".names button", name)
+    tab.wait_for_text(name, ".value-pane h3")
+
+
+def submit(tab, field, text):
+    tab.click(f".value-pane {field}")
+    tab.value("document.activeElement.select()")
+    tab.write(text)
+    tab.value("document.activeElement.form.requestSubmit()")
+
+
+def stored_expiry(node, name):
+    """Return the expiry time of the only entry of `name`, in seconds."""
+    entries = {}
+    internal_api.call_on_node(
+        node, lambda inner: entries.update(internal_api.peer(inner).store.entries)
+    )
+    (((*_, payload),),) = (entry for key, entry in entries.items() if name.encode() in key)
+    return expiry_of(payload) / 10
+
+
+def test_edits_keep_the_ttl(editor, node):
+    node.map("plans").put("ann", "free", ttl=3600)
+    node.register("banner").set("old", ttl=3600)
+    node.set("banned").add("bob", ttl=3600)
+    node.ormap("nested").register("inner").set("old", ttl=3600)
+    for name, field, text in (
+        ("plans", ".entry textarea", "[18446744073709551615, 1.0]"),
+        ("banner", "textarea", "new"),
+        ("banned", "[name=element]", "bob"),
+    ):
+        before = stored_expiry(node, name)
+        open_name(editor, name)
+        if name == "plans":
+            editor.click(".entry .value")
+        submit(editor, field, text)
+        editor.wait_for_text("Done", ".result")
+        assert stored_expiry(node, name) == pytest.approx(before, abs=10)
+    assert repr(node.map("plans")["ann"]) == "[18446744073709551615, 1.0]"
+    assert node.register("banner").value == "new"
+    open_name(editor, "nested")
+    editor.click(".value-pane .values button", "inner")
+    submit(editor, "textarea", "new")
+    editor.wait_for_text("cannot edit a nested value that has a TTL")
+    assert node.ormap("nested").value == {"inner": "old"}
+
+
+def test_values_that_json_cannot_represent_are_not_editable(editor, node):
+    node.register("quota").set([float("nan")])
+    values = {"a": {"hash": b"x"}, "b": {b"key": 1}, "c": {"base64": "eA=="}}
+    node.map("accounts").update(values)
+    open_name(editor, "quota")
+    editor.wait_for_text("JSON cannot represent", ".value-pane")
+    assert "Edit" not in controls(editor, ".value-pane")
+    open_name(editor, "accounts")
+    for number, is_editable in enumerate((False, False, True), 1):
+        entry = f".entry:nth-child({number})"
+        editor.click(f"{entry} .value")
+        editor.wait_for_text("Close", entry)
+        assert ("Put" in controls(editor, entry)) == is_editable
