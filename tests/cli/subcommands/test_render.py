@@ -8,12 +8,14 @@ from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
+from types import SimpleNamespace
 
 import psutil
 import pytest
 import trio
 
 from coterie.agent.access.tokens import generate_token
+from coterie.cli.subcommands.render import load
 from tests.agent.http.served import served
 from tests.cli.running import run, run_failing, run_ok
 from tests.ports import reserve_port
@@ -214,3 +216,30 @@ def test_invalid_template_writes_nothing(agent, tmp_path, capsys, template, mess
     assert message in run_failing(capsys, 1, *command)
     assert "template not found" in run_failing(capsys, 1, "render", "absent", "out", "--once")
     assert [path.name for path in tmp_path.iterdir()] == ["template"]
+
+
+@pytest.mark.parametrize(
+    ("template", "expected"),
+    [
+        ("{{ line(tag) }}", "use a_b;"),
+        ("{{ line(line(tag)) }}", "use use a_b;;"),
+        ("{{ line(tag) | trim | indent(2, first=true) }}", "  use a_b;"),
+        ("{{ line(tag) | replace('use', 'add') }}", "add a_b;"),
+        ("{{ line(1) | replace('1', tag) }} {{ line(1) ~ tag }}", "use_a_b_ use_1_a_b"),
+        ("{{ tag | replace('b', line(1)) }} {{ tag | trim }}", "a_use_1_ a_b"),
+        ("{% macro m() %}({{ caller() }}){% endmacro %}{% call m() %};{% endcall %}", "(;)"),
+        ("{% set text | trim %} <{{ tag }}> {% endset %}{{ text }}", "<a_b>"),
+        ("{% block b %}{{ tag }};{% endblock %}{{ self.b() }}", "a_b;a_b;"),
+        ("{% import 'macros' as macros %}{{ macros }}", "'a b'"),
+        ("{{ [tag, 1, none, {tag: (tag,)}] }}", "['a_b', 1, None, {'a_b': ('a_b',)}]"),
+        ("{{ {1: tag}.values() }}", "dict_values(['a_b'])"),
+        ("{{ services() }}", "['a_b', '__', '____', '_']"),
+        ("{{ [tag] | safe }} {{ [tag] | tojson }}", """['a;b'] ["a;b"]"""),
+    ],
+)
+def test_values_are_sanitized_and_template_text_is_kept(tmp_path, template, expected):
+    (tmp_path / "macros").write_text("{% macro line(x) %}use {{ x }};{% endmacro %}'a b'")
+    source = tmp_path / "template"
+    source.write_text("{% from 'macros' import line %}{% set tag = services()[0] %}" + template)
+    agent = SimpleNamespace(get=lambda *_: {"services": ["a;b", "';", "'\"\n\\", ";"]})
+    assert load(str(source))(agent).decode() == expected
