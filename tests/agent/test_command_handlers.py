@@ -132,6 +132,7 @@ EVENTS = {
     "visit": f"{sys.executable} -m coterie counter increment visits 5",
     "step": "./step",
     "other": "touch other",
+    "large": "sh -c 'echo ${COTERIE_PAYLOAD-unset} $(wc -c) > large'",
     "errors": r"""sh -c 'seq 1000 >&2; printf "\033[31mred" >&2; exit 7'""",
 }
 
@@ -183,6 +184,11 @@ def agent(tmp_path_factory):
 )
 def test_query_response_is_command_output(agent, topic, payload, answer):
     assert agent.query(topic, payload) == answer
+
+
+def test_payload_too_large_for_a_variable_arrives_on_standard_input(agent):
+    agent.event("large", [None] * 30_000)
+    until(lambda: agent.read("large") == "unset 180000\n")
 
 
 @pytest.mark.parametrize(("topic", "length"), [("too long", 798), ("long", 588895)])

@@ -427,3 +427,9 @@ def test_verify_reports_corrupt_foreign_and_empty_files(path, capsys):
     path.write_text("")
     assert run("audit", "verify", str(path)) == 0
     assert "no records yet" in capsys.readouterr().out
+
+
+def test_show_mentions_rotated_files_if_the_agent_finds_nothing(monkeypatch, capsys):
+    monkeypatch.setattr("coterie.cli.subcommands.audit.read", lambda *_, **__: {"records": []})
+    assert run("audit", "show", "--name", "carts") == 0
+    assert "rotated files" in capsys.readouterr().err
