@@ -73,6 +73,7 @@ class KeyRoutes(Resource):
 
     @route("POST /v1/members/expel", "admin")
     @described(
+        destructive=True,
         query={"timeout": DURATION},
         body=only_fields("force", names=array_of(str), secret=str, force=bool),
         response=fields(outdated=array_of(str)),

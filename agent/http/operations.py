@@ -50,6 +50,8 @@ class Operation(NamedTuple):
     """Schema of the response. Defaults to `DataType.response`."""
     query: Mapping[str, Any] = {}
     """Query parameters, in addition to the parameters that every write accepts."""
+    destructive: bool = False
+    """Whether the operation can remove data, although its method is not DELETE."""
     prints: bool = False
     """Whether the CLI prints the resulting value."""
     help: str = ""
@@ -105,7 +107,7 @@ TYPES: Mapping[str, DataType] = {
         "counters", "counters that all members can update concurrently", fields(value=int), [
             Operation("get", "GET", description="Get the counter's value at this member."),
             DELETE,
-            Operation("reset", "POST /reset", prints=True,
+            Operation("reset", "POST /reset", prints=True, destructive=True,
                 description="Reset the counter to 0. Increments that this member has not seen yet"
                 " are kept."),
             Operation("increment", "POST", only_fields(increment=AMOUNT), "decrement", prints=True,
@@ -167,7 +169,8 @@ TYPES: Mapping[str, DataType] = {
         "sets", "sets; an add wins over a concurrent remove", fields(value=array_of(Any)), [
             Operation("get", "GET", description="Get all elements in canonical order."),
             Operation("clear", "DELETE"),
-            Operation("has", "GET /{element:text}", response=fields(value=str),
+            Operation("has", "GET /{element:text}",
+                response=fields(value={"type": ["string", "integer"]}),
                 omitted_from={"grpc": "Get returns all elements"}),
             Operation("add", "PUT /{element:text}", query=TTL),
             Operation("remove", "DELETE /{element:text}"),
@@ -181,7 +184,8 @@ TYPES: Mapping[str, DataType] = {
             Operation("put", "PUT /{key:text}", ANY, query=TTL, response=fields(value=Any)),
             Operation("delete", "DELETE /{key:text}", response=fields(value=Any)),
             Operation("clear", "DELETE", omitted_from={"grpc": "Drop does the same"}),
-            Operation("update", "PUT", mapping(Any), query=TTL, response=UPDATED,
+            Operation("update", "PUT", mapping(Any), query={**TTL, "dry_run": bool},
+                response=UPDATED,
                 omitted_from={"grpc": "`put` takes several entries"}),
             Operation("get_key", "GET /{key:text}", response=fields(value=Any),
                 omitted_from={"command": "`get` takes a key", "grpc": "GetEntries takes a range"}),
@@ -194,6 +198,7 @@ TYPES: Mapping[str, DataType] = {
             Operation("get_part", "GET /{path:keys}", response=fields(type=str, value=Any),
                 omitted_from={"command": "`get` takes keys", "grpc": "Get returns all values"}),
             Operation("change", "POST", {"oneOf": [CHANGE, array_of(CHANGE)]}, response=UPDATED,
+                destructive=True,
                 omitted_from={"command": "`CHANGES` are actions", "grpc": "a Change has a path"}),
             Operation("clear", "DELETE",
                 omitted_from={"command": "`delete` without keys", "grpc": "Drop does the same"}),

@@ -45,9 +45,14 @@ def correct_typo(word: str, names: Iterable[str]) -> str:
     word = _normalize(word)
     spellings = {_normalize(name): name for name in names}
     for match in get_close_matches(word, spellings, cutoff=MIN_TYPO_SIMILARITY):
-        if _omissions(word) & _omissions(match):
+        if is_typo(word, match):
             return spellings[match]
     return ""
+
+
+def is_typo(word: str, name: str) -> bool:
+    """Return whether `word` differs from `name` by at most one typing mistake."""
+    return abs(len(word) - len(name)) <= 1 and bool(_omissions(word) & _omissions(name))
 
 
 def _normalize(word: str) -> str:

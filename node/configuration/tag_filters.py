@@ -19,8 +19,13 @@ def parse(text: str) -> Condition:
 
 
 def to_where_arguments(conditions: Iterable[Condition]) -> dict[str, Any]:
-    """Combine filters into the arguments of `coterie.gossip.where` and of the HTTP API."""
+    """Combine filters into the arguments of `coterie.gossip.where` and of the HTTP API.
+
+    Raises `ValueError` if one filter would replace another.
+    """
     arguments: dict[str, Any] = {}
     for kind, key, value in conditions:
-        arguments.setdefault(kind, {})[key] = value
+        earlier = arguments.setdefault(kind, {}).setdefault(key, value)
+        if earlier != value:
+            raise ValueError(f"cannot filter the tag {key!r} by both {earlier!r} and {value!r}")
     return arguments

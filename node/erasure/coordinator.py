@@ -19,6 +19,7 @@ from __future__ import annotations
 import trio
 
 from coterie.crdt import CausalContext
+from coterie.crdt.core.keys import unsupported_key_message
 from coterie.crdt.maintenance.erasure import delete_map_key, write_barrier
 from coterie.crdt.store.store import MAX_ATOMIC_DROP_LEAVES
 from coterie.gossip.lifecycle.seed_wait import SEED_WAIT_NS
@@ -71,6 +72,8 @@ class _Rounds:
         self._sharded = ShardedErasure(node.shard_calls, node.messaging, target)
         self._caught_up: set[Process] = set()
         """The processes whose writes from before the erasure this member has received."""
+        self._has_removed = False
+        """Whether this member had any of the data in its store."""
         self._confirmations: Confirmations = {}
         """The latest confirmation of each process. Removing more data invalidates all of them."""
         self._collected: set[str] = set()
@@ -115,7 +118,12 @@ class _Rounds:
             with trio.move_on_at((trio.current_time() + self._deadline) / 2):
                 await _catch_up(self._node, self._caught_up)
             if await _remove_from_store(self._node, self._target):
+                self._has_removed = True
                 self._confirmations.clear()
+        # The shards would skip the key 42, although the caller probably means their entry "42".
+        is_skipped = not self._has_removed and not self._target.may_be_sharded
+        if is_skipped and is_sharded(self._node.active_peer(), self._target.name):
+            raise TypeError(f"a key {unsupported_key_message(self._target.key)}")
 
     async def _remove_sharded_entries(self) -> None:
         """Erase the sharded entries, and downgrade the confirmations that this makes outdated."""

@@ -44,6 +44,10 @@ class RouteDetails(NamedTuple):
     """Whether a query parameter can turn the response into a stream of server-sent events."""
     writes: bool = False
     """Whether the route writes replicated data, and so accepts `acks` and the write headers."""
+    destructive: bool = False
+    """Whether the route removes something or runs handlers, and so must not ignore a selector.
+    A DELETE always counts as destructive.
+    """
     body_media_type: str = "application/json"
     body_optional: bool = False
 

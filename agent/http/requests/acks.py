@@ -1,0 +1,74 @@
+"""Makes a write wait for the acknowledgments that ``?acks=`` and ``?timeout=`` ask for."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import wraps
+from typing import Any, Literal, NamedTuple, TypeVar
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from coterie.agent.http.requests.bodies import json_response, parse_acks, query_duration
+from coterie.agent.http.requests.problems import Problem
+from coterie.agent.http.requests.routing import Resource
+from coterie.node.errors import SyncTimeout
+from coterie.node.node import Node
+
+DEFAULT_ACK_TIMEOUT_SECONDS = 5.0
+
+R = TypeVar("R", bound=Resource)
+Method = Callable[[R, Request], Awaitable[Response]]
+
+
+class Acks(NamedTuple):
+    """The arguments of `Node.sync`."""
+
+    members: int | Literal["majority", "all"]
+    timeout: float
+
+
+def requested_acks(request: Request) -> Acks | None:
+    """Parse the parameters. Call this before writing, so that an invalid value changes nothing."""
+    query = request.query_params
+    timeout = query_duration(request, "timeout", DEFAULT_ACK_TIMEOUT_SECONDS)
+    return Acks(parse_acks(query["acks"]), timeout) if "acks" in query else None
+
+
+async def wait_for_acks(node: Node, request: Request, acks: Acks) -> Response | None:
+    """Wait for `acks`. On timeout, raise a 503 `Problem`, or return a 202 if that is preferred."""
+    try:
+        await node.sync(acks=acks.members, timeout=acks.timeout)
+    except SyncTimeout as error:
+        progress: dict[str, Any] = {
+            "reached": error.reached,
+            "wanted": error.wanted,
+            "missing": error.missing,
+        }
+        if "respond-async" in preferences(request):
+            return json_response(progress, 202)
+        detail = f"{error}; the write is not rolled back and continues to replicate"
+        raise Problem(503, detail, **progress) from None
+    return None
+
+
+def acknowledged(handler: Method[R]) -> Method[R]:
+    """Delay the response of `handler` until the requested members have its changes."""
+
+    @wraps(handler)
+    async def handle(self: R, request: Request) -> Response:
+        acks = requested_acks(request) if "acks" in request.query_params else None
+        response = await handler(self, request)
+        if acks is None:
+            return response
+        return await wait_for_acks(self.node, request, acks) or response
+
+    return handle
+
+
+def preferences(request: Request) -> set[str]:
+    """Return the preferences in the ``Prefer`` headers (RFC 7240), without their parameters."""
+    if "prefer" not in request.headers:
+        return set()
+    items = ",".join(request.headers.getlist("prefer")).lower().split(",")
+    return {item.partition(";")[0].replace(" ", "").replace('"', "") for item in items}
