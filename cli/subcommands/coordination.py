@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import time
+from collections.abc import Iterator
+from typing import Any
 
 from coterie.agent.client import Client
 from coterie.cli.output import format_json, format_value, printable
@@ -18,7 +20,6 @@ from coterie.cli.subcommands.common import (
     show_table,
     unready_reason,
 )
-from coterie.cli.subcommands.data import parse_value
 from coterie.cli.subcommands.long_running import print_line, reconnecting_stream
 from coterie.cli.subcommands.messaging import (
     add_stream_options,
@@ -26,6 +27,7 @@ from coterie.cli.subcommands.messaging import (
     follow,
     parse_tag_filter,
 )
+from coterie.cli.subcommands.values import parse_value
 from coterie.node.errors import NodeError
 
 
@@ -116,7 +118,25 @@ def run_remove(args: argparse.Namespace) -> int:
 
 def run_watch(args: argparse.Namespace) -> int:
     """Print a topic's entries and then each change, until Ctrl-C."""
-    return follow(args, "presence", args.topic, watch="true")
+    # The entries are keyed by their JSON, because 1 and true are different entries.
+    present: dict[str, dict[str, Any]] = {}
+
+    def open_stream(agent: Client) -> Iterator[dict[str, Any]]:
+        """Yield the events, and the departures that happened before this stream was opened."""
+        unconfirmed = dict.fromkeys(present)
+        for event in agent.stream("v1", "presence", args.topic, watch="true", caught_up="true"):
+            if event["kind"] == "caught_up":
+                yield from (present.pop(key) | {"kind": "departed"} for key in unconfirmed)
+                continue
+            key = format_json(event["entry"])
+            unconfirmed.pop(key, None)
+            if event["kind"] == "arrived":
+                present[key] = event
+            else:
+                present.pop(key, None)
+            yield event
+
+    return follow(args, open_stream)
 
 
 def run_owner(args: argparse.Namespace) -> int:

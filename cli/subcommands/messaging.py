@@ -6,13 +6,13 @@ import argparse
 import json
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import Any
 
+from coterie.agent.client import DEFAULT_TIMEOUT, Client
 from coterie.cli.output import COLORS, colored, format_json, format_value, is_terminal, printable
 from coterie.cli.subcommands.common import (
-    REQUEST_TIMEOUT_SECONDS,
     Subparsers,
     UsageError,
     add_subcommand,
@@ -95,10 +95,12 @@ def run_event(args: argparse.Namespace) -> int:
 def run_query(args: argparse.Namespace) -> int:
     """Send a query and print the members' responses."""
     body: dict[str, Any] = {"topic": args.topic, "payload": _payload(args), "relays": args.relays}
-    where = to_where_arguments(args.where) | ({"names": args.node} if args.node else {})
+    try:
+        where = to_where_arguments(args.where) | ({"names": args.node} if args.node else {})
+    except ValueError as error:
+        raise UsageError(str(error)) from None
     body |= {"timeout": args.timeout} | ({"where": where} if where else {})
-    # The agent may block for the full timeout, so allow extra time for its response.
-    with client(args, args.timeout + REQUEST_TIMEOUT_SECONDS) as agent:
+    with client(args, DEFAULT_TIMEOUT) as agent:
         content = agent.request("POST", "v1", "query", body=json.dumps(body))
     rows = [(reply["responder"], format_value(reply["payload"])) for reply in content["answers"]]
     rows += [(name, "-") for name in content["silent"]]
@@ -108,16 +110,18 @@ def run_query(args: argparse.Namespace) -> int:
 
 def run_events(args: argparse.Namespace) -> int:
     """Stream membership changes until Ctrl-C."""
-    return follow(args, "events", reconnect_timeout=RECONNECT_TIMEOUT_SECONDS)
+    return follow(args, lambda agent: agent.stream("v1", "events"), RECONNECT_TIMEOUT_SECONDS)
 
 
 def run_monitor(args: argparse.Namespace) -> int:
     """Stream the agent's log and all events until Ctrl-C."""
-    return follow(args, "monitor", reconnect_timeout=RECONNECT_TIMEOUT_SECONDS)
+    return follow(args, lambda agent: agent.stream("v1", "monitor"), RECONNECT_TIMEOUT_SECONDS)
 
 
 def follow(
-    args: argparse.Namespace, *stream: str, reconnect_timeout: float = math.inf, **query: str
+    args: argparse.Namespace,
+    open_stream: Callable[[Client], Iterator[dict[str, Any]]],
+    reconnect_timeout: float = math.inf,
 ) -> int:
     """Print one line for each item of a stream, until interrupted.
 
@@ -125,9 +129,7 @@ def follow(
     scripts read the first word of a line as the event type. JSON output has the time in UTC.
     """
     has_time = args.timestamps or is_terminal(sys.stdout)
-    for event in reconnecting_stream(
-        args, lambda agent: agent.stream("v1", *stream, **query), reconnect_timeout
-    ):
+    for event in reconnecting_stream(args, open_stream, reconnect_timeout):
         now = datetime.now(UTC)
         if args.output == "json":
             time = now.isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -159,7 +159,7 @@ class Parser(ExtensibleParser):
             return
         names = [name for name in self.subcommands if not name.startswith("-")]
         hint = did_you_mean(value, names)
-        if not hint and "get" in names:
+        if not hint and "get" in names and value not in ("set", "put"):
             hint = f" (did you mean get {value}?)"
         self.error(f"unknown {str(action.metavar).lower()} {value!r}{hint}")
 

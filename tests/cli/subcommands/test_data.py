@@ -6,7 +6,7 @@ import pytest
 
 from coterie.agent.client import Client
 from coterie.cli.demo.cluster import Agent
-from coterie.cli.subcommands.data import parse_value
+from coterie.cli.subcommands.values import parse_value
 from tests.cli.running import Output, run_failing, run_ok
 
 
