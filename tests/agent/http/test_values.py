@@ -232,6 +232,7 @@ WRITES = {
     ("DELETE", "/v1/ormaps/{name}"): None,
     ("DELETE", "/v1/ormaps/{name}/{path}"): None,
     ("DELETE", "/v1/names/{name}"): None,
+    ("POST", "/v1/names/{name}/expire"): '{"ttl": "1h"}',
 }
 """Every write operation, with a valid body."""
 

@@ -20,6 +20,7 @@ def test_erase_removes_key_or_name(agent, capsys):
     run_ok(capsys, "map", "put", "people", "ann", "here")
     assert run_ok(capsys, "erase", "people", "ann") == "erased on all members\n"
     assert json.loads(run_ok(capsys, "map", "get", "people", "-o", "json")) == {"value": {}}
+    run_ok(capsys, "map", "put", "people", "bob", "here")
     assert json.loads(run_ok(capsys, "erase", "people", "-o", "json"))["complete"] is True
     run_ok(capsys, "counter", "increment", "erased")
     assert "which has no keys" in run_failing(capsys, 2, "erase", "erased", "k")
