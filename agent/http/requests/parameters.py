@@ -33,15 +33,19 @@ TTL_SYNONYMS = ("ex", "px", "expire", "expires")
 SELECTORS = (
     *PATH_SUBSTITUTES, "prefix", "start", "stop", "limit", "after", "only", "path", "sharded",
     "where", "pattern", "node", "member", "n", "zones", "tag", "healthy", "own", "service", "id",
-    "candidate", "topic", "entry", "entries", "largest", "filter", "match",
+    "candidate", "topic", "entry", "entries", "largest", "filter", "match", "separator", "nodemeta",
+    "passing", "cas", "exact",
 )  # fmt: skip
-"""The parameters and fields that restrict some route or subcommand, and two common synonyms."""
+"""The parameters and fields that restrict some route, subcommand or Consul endpoint."""
 
 ORDINARY_WORDS = ("shop", "step", "state", "note", "tab", "batch", "patch", "sentry", "shared")
 """Words that differ from a selector by one letter, but are unlikely to be misspellings."""
 
+UNRELATED_PARAMETERS = ("time", "etag", "stage", "repo", "port")
+"""Common parameters that merely resemble `timeout`, `tag` or `report`."""
+
 MIN_MISSPELLED_LENGTH = 3
-"""A shorter selector is one letter away from too many unrelated names."""
+"""Shorter selectors and `cas` are one letter away from too many unrelated names."""
 
 
 async def check_request(request: Request, details: RouteDetails) -> None:
@@ -57,7 +61,7 @@ async def check_request(request: Request, details: RouteDetails) -> None:
         is_used = name in known or _is_in_path(name, value, request.path_params)
         if is_write and not (is_used and value == request.query_params[name]):
             _reject_restriction(name, value, is_destructive=is_destructive)
-        if name not in known and name not in PATH_SUBSTITUTES:
+        if name not in (*known, *PATH_SUBSTITUTES, *UNRELATED_PARAMETERS):
             _reject_misspelling(name, known, is_write=is_write)
     if is_destructive and details.body is None:
         for name, value in (await unused_body_fields(request)).items():
@@ -77,22 +81,25 @@ def _is_in_path(name: str, value: str, path: Mapping[str, Any]) -> bool:
     return bool(value == (selected[-1] if isinstance(selected, list) else selected))
 
 
-def _reject_restriction(name: str, value: str, *, is_destructive: bool) -> None:
-    """Raise if `name`, which the route does not read, asks for a dry run or selects data."""
+def is_restriction(name: str, value: str, *, is_destructive: bool = True) -> bool:
+    """Return whether a parameter asks for a dry run, or narrows a destructive request."""
     # Also recognize forms such as `dryRun`, `keys[]` and `where.tags`.
     word = re.sub(r"[.\[].*|(?<=.)[-_ ]", "", name.lower())
     if word == "dry" or _is_spelling(word, "dryrun"):
-        is_restriction = value.lower() not in ("false", "0")
-    else:
-        is_restriction = is_destructive and any(_is_spelling(word, each) for each in SELECTORS)
-    if is_restriction:
+        return value.lower() not in ("false", "f", "0", "no", "off")
+    return is_destructive and any(_is_spelling(word, each) for each in SELECTORS)
+
+
+def _reject_restriction(name: str, value: str, *, is_destructive: bool) -> None:
+    """Raise if `name`, which the route does not read, asks for a dry run or selects data."""
+    if is_restriction(name, value, is_destructive=is_destructive):
         reason = f"this route cannot apply {name!r} as given, so nothing was changed"
         raise Problem(400, f"{reason}; try: see /openapi.json for the route's parameters")
 
 
 def _is_spelling(word: str, selector: str) -> bool:
     """Return whether `word` is `selector`, its plural, or a misspelling of either."""
-    if len(selector) < MIN_MISSPELLED_LENGTH:
+    if len(selector) < MIN_MISSPELLED_LENGTH or selector == "cas":
         return word in (selector, "ids")
     if word in ORDINARY_WORDS:
         return False
@@ -130,7 +137,7 @@ async def unused_body_fields(request: Request) -> dict[str, Any]:
     except (ValueError, RecursionError):
         is_form = re.match(rb"[\w%.\[\]-]+=", body) and not body.startswith(b"--")
         content = dict(parse_qsl(body.decode("latin-1"), keep_blank_values=True)) if is_form else []
-    if content is not None and not isinstance(content, dict):
+    if content not in (None, "") and not isinstance(content, dict):
         raise _selection_in_body()
     return content or {}
 

@@ -3,6 +3,7 @@
 from tests.agent.listeners import discovery_agent
 
 RESTRICTIONS = "dry_run dry-run=1 DryRun=true prefix=x prefx=x keys kye=x limit=1 filter=x where=a"
+RESTRICTIONS += " only=x after=x pattern=x where.tags=x"
 
 CLIENT_PARAMS = (
     "dc=dc1&token=t&ns=default&namespace=default&partition=default&stale&wait=1s&index=0&pretty"

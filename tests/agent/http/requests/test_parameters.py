@@ -72,6 +72,8 @@ def test_writes_refuse_a_dry_run_that_they_do_not_support(agent, routes):
     [
         ("POST", "/v1/erase?key=ann", '{"name": "kept"}'),
         ("DELETE", "/v1/names/kept?key=ann", None),
+        ("DELETE", "/v1/maps/kept?cas=1", None),
+        ("DELETE", "/v1/maps/kept?separator=/", None),
         ("DELETE", "/v1/maps/?key=kept", None),
         ("DELETE", "/v1/maps/kept?key=ann&element=bob", None),
         ("DELETE", "/v1/maps/kept", '{"ann": 1}'),
@@ -84,11 +86,21 @@ def test_refused_request_changes_nothing(agent, method, target, body):
     assert request_value(agent, "GET", "/v1/maps/kept") == {"ann": 1, "bob": 2}
 
 
-@pytest.mark.parametrize("body", [None, "{}", "null"])
+@pytest.mark.parametrize("body", [None, "{}", "null", '""'])
 def test_unrelated_parameters_are_accepted(agent, body):
     ok(agent, "PUT", "/v1/maps/cleared?limit=1", '{"ann": 1}')
     query = "_=1&t=1&request_id=1&api_key=1&pretty&mode=1&nonce=1&shop=1&dry_run=false"
     assert request_value(agent, "DELETE", f"/v1/maps/cleared?{query}", body) == {}
+
+
+def test_parameters_that_only_resemble_a_restriction_are_accepted(agent):
+    ok(agent, "GET", "/v1/services?etag=1&stage=test")
+    ok(agent, "DELETE", "/v1/maintenance?time=1&dry_run=no&case=1")
+    ok(agent, "POST", "/v1/erase?repo=a&port=1", '{"name": "absent"}')
+
+
+def test_dry_run_validates_the_ttl(agent):
+    assert_problem(http_request(agent, "PUT", "/v1/maps/m?dry_run=true&ttl=0", '{"a": 1}'), 400)
 
 
 def test_query_for_no_names_selects_nobody(agent):
