@@ -172,6 +172,7 @@ class Exemption(StrEnum):
     RENAMED_BEFORE_READY = "the origin was renamed before it was ready", "COORD-5"
     RENAMED_AFTER_EVENT = "the origin or the receiver was renamed after the event", "COORD-5"
     RECEIVER_DISPLACED = "another process took the receiver's name after the event", "COORD-5"
+    ELECTION_LOST = "no remaining member has the writes of a successor's election", "COORD-8"
     REGISTRATION_MOVED = "the registration was copied or moved", "COORD-12"
     COUNTS_UNPUBLISHED = "a member had more limiter keys than slots", "COORD-16"
     # Sharded maps.

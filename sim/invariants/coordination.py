@@ -39,6 +39,8 @@ class IssuedTerm(NamedTuple):
     term: Term
     claim: CausalContext
     """A context with only the dot of that write. Unrelated to a SWIM claim about a member."""
+    writes: CausalContext
+    """The dots of the leader's writes, from that write until it began to lead."""
 
 
 class CoordinationChecker:
@@ -80,15 +82,18 @@ class CoordinationChecker:
         name = candidacy.name
         assert term is not None
         self._report.checked(Rule.UNIQUE_TERMS, Rule.TERM_CONFIRMED)
-        for earlier, claim in self._terms_by_election.get(name, ()):
+        for earlier, claim, _ in self._terms_by_election.get(name, ()):
             if term == earlier:
                 detail = f"{term} of {name!r} was issued twice"
                 self._report(Rule.UNIQUE_TERMS, host.name, now, detail)
             elif term < earlier and peer.store.context.covers(claim):
                 detail = f"{term} of {name!r} is older than {earlier}, which the leader had seen"
                 self._report(Rule.UNIQUE_TERMS, host.name, now, detail)
+        replica = peer.store.replica
+        first = candidacy.proposal_dot.last(replica)
+        writes = CausalContext([(replica, first, peer.store.context.last(replica))])
         self._terms_by_election.setdefault(name, []).append(
-            IssuedTerm(term, candidacy.proposal_dot)
+            IssuedTerm(term, candidacy.proposal_dot, writes)
         )
         # Every process that the leader lists must have seen the term before the leader acts.
         listed = {replica_name(claim.extensions) for claim in peer.components.membership.others()}
@@ -165,6 +170,7 @@ class CoordinationChecker:
                     leaders = leaders_by_election.setdefault(name, [])
                     if candidacy.is_leader:
                         leaders.append(host.member)
+                        yield from self._describe_later_terms(host, candidacy, hosts)
         for name, leaders in sorted(leaders_by_election.items()):
             if len(leaders) != 1:
                 yield f"{hosts[0].name} and its peers have the leaders {leaders} for {name}"
@@ -172,6 +178,17 @@ class CoordinationChecker:
                 found = host.process.elections.leader(name)
                 if found is None or found[0] not in leaders[:1]:
                     yield f"{host.name} considers {found} the leader of {name}, expected {leaders}"
+
+    def _describe_later_terms(
+        self, leader: Host, candidacy: Candidacy, hosts: list[Host]
+    ) -> Iterator[str]:
+        """Describe the terms that have led, and are greater than the term of a current leader."""
+        assert candidacy.term is not None
+        for term, _, writes in self._terms_by_election.get(candidacy.name, ()):
+            if term > candidacy.term:
+                is_lost = not any(host.process.store.context.covers(writes) for host in hosts)
+                if not self._report.exempt(Exemption.ELECTION_LOST, when=is_lost):
+                    yield f"{leader.name} still leads {candidacy.name}, although {term} replaced it"
 
 
 class ServicesChecker:

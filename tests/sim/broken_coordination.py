@@ -55,6 +55,17 @@ def leader_ignores_later_terms(patch):
     patch.setattr(Elections, "resign", resign)
 
 
+def leader_ignores_finished_successors(patch):
+    """Keep leading if the successor has finished before the two leaders meet."""
+    original = Elections.resign
+
+    def resign(self, candidacy, why="it resigned"):
+        if "has led" not in why:
+            original(self, candidacy, why)
+
+    patch.setattr(Elections, "resign", resign)
+
+
 def terms_use_the_wall_clock(patch):
     """Take terms from the wall clock, regardless of the terms already seen."""
     original = Elections._propose
