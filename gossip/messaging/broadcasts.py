@@ -23,6 +23,9 @@ that recover from a suspicion or failure, and occasionally with an `Ack` for as 
 runs. A member that detects a gap requests the missing events (see `gap_repair.py`). Events that no
 member has retained are reported as lost.
 
+An origin that has left cannot repair a gap, so it resends its latest small events with each notice
+of its leave.
+
 A member may relay events to clients that outlive it, such as the workers of a host agent. A client
 has missed the events between two relays. A relay therefore asks each member for the start of its
 stream, and also fetches the retained events from before that start. The application gets none of
@@ -110,6 +113,14 @@ repeated in case a datagram is lost.
 MAX_BACKLOG_DATAGRAMS = 3
 """Maximum number of datagrams of queued events sent to each member per tick."""
 
+RESEND_INTERVALS = 300
+"""Maximum age of the events that a leave resends, in gossip intervals. This is twice the time that
+an event held only by its origin needs to reach the cluster (see `PIGGYBACK_PERIOD`).
+"""
+
+MAX_RESENT_BYTES = 8 * 1024
+"""Maximum size of the events resent with one leave notice. They bypass congestion control."""
+
 
 class TooManyEvents(Exception):  # noqa: N818  (signals backpressure, not an error)
     """Too many events are in flight, or too many queries are open.
@@ -170,6 +181,9 @@ class Broadcasts:
         )
         self._in_flight: deque[EventInFlight] = deque()
         self._in_flight_bytes = 0
+        self._resendable: deque[EventInFlight] = deque()
+        """The latest local events that have a single part, up to `MAX_RESENT_BYTES` in total."""
+        self._resendable_bytes = 0
         self.last_large_event = 0
         """The sequence number of the latest local event that has several parts."""
         self._stream_starts: dict[str, ReceiverStart] = {}
@@ -251,6 +265,8 @@ class Broadcasts:
         self.counts["sent"] += 1
         if len(frames) > 1:
             self.last_large_event = event.sequence
+        else:
+            self._add_resendable(self._in_flight[-1])
         is_burst = own.count_arrival(now // self._timing.gossip_interval)
         has_unsent_events = self._bursts.sent < first - 1
         if is_burst or len(frames) > 1 or has_unsent_events:
@@ -265,6 +281,37 @@ class Broadcasts:
         self._report_entry(own, event)
         self._deliver(event, now)
         return event.sequence
+
+    def _add_resendable(self, event: EventInFlight) -> None:
+        self._resendable.append(event)
+        self._resendable_bytes += event.size
+        while self._resendable and self._resendable_bytes > MAX_RESENT_BYTES:
+            self._resendable_bytes -= self._resendable.popleft().size
+
+    def resend_latest(self, to: Claim, leave_began_at: int, reserved_bytes: int) -> list[bytes]:
+        """Resend the latest small events to the member `to`, except for the last datagram.
+
+        Return the frames of that datagram, for the caller to send with `reserved_bytes` of its own.
+        """
+        since = leave_began_at - RESEND_INTERVALS * self._timing.gossip_interval
+        first_owed = self._first_owed(to)
+        retained = self._own.retained
+        frames = [
+            retained[sequence]
+            for published_at, sequence, _ in self._resendable
+            if published_at >= since and sequence >= first_owed and sequence in retained
+        ]
+        if frames:
+            # The receiver has no later chance to ask where its stream starts.
+            frames.append(encode_user_message(self._stream_start(to)))
+        capacity = self._outbox.max_fragment_bytes - reserved_bytes
+        batch: list[bytes] = []
+        for frame in frames:
+            if batch and sum(map(len, batch)) + len(frame) > capacity:
+                self._outbox.send(to, *batch, gossip=False)
+                batch = []
+            batch.append(frame)
+        return batch
 
     def _renumber(self, epoch: int, now: int) -> None:
         """Resend the retained local events if the local epoch has changed.
@@ -598,13 +645,16 @@ class Broadcasts:
             return
         frames: list[bytes] = []
         if stream is self._own:
-            first_owed = self._first_owed(requester)
-            first_retained = next(iter(stream.retained), stream.highest + 1)
-            if not nack.numbers or nack.numbers[0] < first_retained:
-                start = StreamStart(nack.origin, nack.epoch, first_owed, first_retained)
+            start = self._stream_start(requester)
+            if not nack.numbers or nack.numbers[0] < start.first_retained:
                 frames.append(encode_user_message(start))
         retained = [stream.retained[number] for number in nack.numbers if number in stream.retained]
         self._transport.send(requester, *frames, *retained[:MAX_EVENTS_PER_NACK])
+
+    def _stream_start(self, to: Claim) -> StreamStart:
+        own = self._own
+        oldest = next(iter(own.retained), own.highest + 1)
+        return StreamStart(self._membership.me.name, own.epoch, self._first_owed(to), oldest)
 
     def _first_owed(self, member: Claim) -> int:
         """Return the first local event for `member`. An unknown process gets only future events."""
