@@ -205,7 +205,10 @@ class Agent:
     def start_node(self, snapshot: BinaryIO | None = None) -> None:
         """Start the node, merge the data of earlier agents, and let the server apply requests."""
         node = BlockingNode(self._config)
-        internal_api.mark_host_agent(node)
+        # Without `bootstrap`, the start would wait in vain for the data that is in the snapshot.
+        has_snapshot = snapshot is not None or any(map(os.path.exists, self._snapshot_paths))
+        waits_for_data = self._config.bootstrap or not has_snapshot
+        internal_api.mark_host_agent(node, waits_for_data=waits_for_data)
         self._server.relay.follow(node)
         node.start()
         merged = []

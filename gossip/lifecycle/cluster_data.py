@@ -2,12 +2,14 @@
 
 To an empty member, a first start and an outage look the same, so no timeout can tell them apart.
 With `bootstrap` off, the operator states that a cluster exists. The member then stays unready until
-it has proof that it has that cluster's data.
+it has proof that it has that cluster's data. The proof is committed together with the data, because
+its source may be gone after a restart.
 """
 
 from __future__ import annotations
 
 from coterie.crdt import CausalContext, Store
+from coterie.gossip.persistence import Persistence
 
 MAX_GOALS = 64
 
@@ -15,11 +17,12 @@ MAX_GOALS = 64
 class ClusterData:
     """Whether this member was once ready, or has all the data of a member that was."""
 
-    def __init__(self, store: Store, *, was_ready: bool, bootstrap: bool) -> None:
+    def __init__(self, store: Store, persistence: Persistence, *, bootstrap: bool) -> None:
         self._store = store
-        self._bootstrap = bootstrap
-        self._is_complete = was_ready
-        self.has_handoff = False
+        self._persistence = persistence
+        self.bootstrap = bootstrap
+        self._is_complete = persistence.was_ready
+        self._has_handoff = False
         """Whether a leaver has handed off such data. The leaver may have been starting, with an old
         directory, so the handoff does not end the search (`search.py`).
         """
@@ -33,7 +36,19 @@ class ClusterData:
             if len(self._goals) > MAX_GOALS:
                 del self._goals[next(iter(self._goals))]
 
+    def on_handoff(self) -> None:
+        """Record that the store covers the handoff or snapshot of a member that had the data."""
+        if not self.has_data():
+            self._persistence.save_readiness()
+        self._has_handoff = True
+
+    def has_data(self) -> bool:
+        """Return whether the data is here, counting a handoff too."""
+        return self._has_handoff or self.is_complete()
+
     def mark_complete(self) -> None:
+        if not self._is_complete:
+            self._persistence.save_readiness()
         self._is_complete = True
         self._goals.clear()
 
@@ -45,6 +60,6 @@ class ClusterData:
 
     def wait_reason(self) -> str:
         """Return why this member must not become ready, or "" if it may."""
-        if self._bootstrap or self.has_handoff or self.is_complete():
+        if self.bootstrap or self.has_data():
             return ""
         return "`bootstrap` is false, so it needs the data of a ready member"

@@ -93,10 +93,14 @@ class MissingMembers:
         """The members that have each list that is being fetched, by hash. The first was asked."""
         self._expired: list[Claim] = []
         """The restored claims that have expired, but are still on the disk."""
+        self._started_at = 0
+        self.on_earlier_failure: Callable[[Claim], None] = lambda _: None
+        """Called with each fetched claim whose member was missing before this member started."""
         rpc.handlers[RpcKind.MISSING_MEMBERS] = self._on_request
 
     def start(self, now: int, downtime: int | None) -> None:
         """Schedule the expiry of the claims that the previous run persisted."""
+        self._started_at = now
         ages = self._persistence.open_ages(MISSING_AGES_KEY, self._ages, downtime)
         for claim in self._membership.restored_claims.values():
             self._expire_after(claim, now - ages.get(_age_key(claim), 0), is_learned=False)
@@ -230,9 +234,11 @@ class MissingMembers:
 
     def _learn(self, member: MissingMember, now: int) -> None:
         claim = member.claim
+        age = max(0, self._shared.timing.reap_after - member.remaining)
+        if now - age < self._started_at:
+            self.on_earlier_failure(claim)
         if not self._membership.restore(claim):
             return
-        age = max(0, self._shared.timing.reap_after - member.remaining)
         self._expire_after(claim, now - age, is_learned=True)
         if claim.state is LEFT:
             self._quorum.forget(claim.name)

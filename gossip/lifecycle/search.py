@@ -13,7 +13,8 @@ A member without join addresses founds the cluster, and waits only for the silen
 members. If it waited for closed ports too, a member that lists a peer which has not started yet
 would keep the whole cluster unready for ten seconds.
 
-The search ends with the data of a ready member, or else after `JOIN_TIMEOUT_NS`.
+The search ends with the data of a ready member, or else after `JOIN_TIMEOUT_NS`. Without
+`bootstrap`, a member with stored state searches too, because it lacks the writes of its downtime.
 
 A member that fails before it has announced its data counts as a silent address. Suppose that A
 responds to B's join request, and that a brief outage begins before A admits B. If B stopped waiting

@@ -17,20 +17,31 @@ from coterie.gossip.peer import Peer
 ENTRIES_PREFIX = "manifest entries="
 MEMBER_PREFIX = "manifest member="
 TIME_FIELD = "manifest time="
+COMPLETE_FIELD = "manifest complete"
 
 MAX_MANIFEST_MEMBERS = 32
 
 
-def encode_manifest(peer: Peer, entries: int, taken_at: int) -> bytes:
+def has_complete_data(peer: Peer) -> bool:
+    """Return whether a backup that `peer` begins now has the data of an established cluster."""
+    lacks_shards = peer.placement.is_used and peer.rebalancer.readiness.is_new
+    is_observer = peer.components.membership.me.is_observer
+    return peer.cluster_data.has_data() and not lacks_shards and not is_observer
+
+
+def encode_manifest(peer: Peer, entries: int, taken_at: int, *, is_complete: bool = False) -> bytes:
     """Return the manifest of a backup with `entries` entries that `peer` has taken.
 
-    `taken_at` is the time of the snapshot of the store.
+    `taken_at` is the time of the snapshot of the store. `is_complete` is the result of
+    `has_complete_data` when the backup began.
     """
     membership = peer.components.shared.membership
     running = [membership.me, *membership.others()][:MAX_MANIFEST_MEMBERS]
     members = [(MEMBER_PREFIX + directory_id(claim.key), 1, claim.epoch) for claim in running]
     time = TIME_FIELD, 1, min(max(1, taken_at), MAX_COUNTER)
     fields = CausalContext([(f"{ENTRIES_PREFIX}{entries};", 1, 1), time, *members])
+    if is_complete:
+        fields.merge(CausalContext([(COMPLETE_FIELD, 1, 1)]))
     return encode(STORE, Fragment({}, fields))
 
 
@@ -43,6 +54,11 @@ def manifest_members(chunk: bytes) -> dict[str, int]:
         for field, _, epoch in decode_fragment(chunk).known.spans()
         if field.startswith(MEMBER_PREFIX)
     }
+
+
+def is_marked_complete(chunk: bytes) -> bool:
+    """Return whether `chunk` is a manifest with `is_complete`, which releases up to 0.8.0 omit."""
+    return COMPLETE_FIELD.encode() in chunk and (COMPLETE_FIELD, 1) in decode_fragment(chunk).known
 
 
 def manifest_time(chunk: bytes) -> int | None:

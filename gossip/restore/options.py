@@ -31,6 +31,8 @@ class RestoreOptions:
     """Restore pickles even from an unauthenticated upload. `Node.restore` always does."""
     rate_counts: bool = False
     """Restore the counts of rate limiters even from another cluster's backup. Internal."""
+    is_handoff: bool = False
+    """The backup is the snapshot of the process that this member replaces. Internal."""
 
     def __post_init__(self) -> None:
         for field in fields(self):

@@ -30,7 +30,7 @@ from coterie.gossip.sharding.names import registered_name
 
 from .entry_planner import EntryPlanner, LeafVersions
 from .imports import IMPORTS_SECTION, Imports
-from .manifest import manifest_members, manifest_time
+from .manifest import is_marked_complete, manifest_members, manifest_time
 from .name_deadlines import NameDeadlines
 from .options import RestoreOptions
 from .provenance import Provenance
@@ -80,6 +80,8 @@ class StoreRestore:
         """Identifies the members that were running when the backup was taken."""
         self._saved_at: int | None = None
         """The wall-clock time of the backup in nanoseconds, or None for an old backup."""
+        self.is_complete = False
+        """Whether the member that took the backup had the data of an established cluster."""
         self.imports = Imports()
         """The writers that the backup's cluster knew only from backups of other clusters."""
         self.sharded_names: list[str] = []
@@ -119,6 +121,7 @@ class StoreRestore:
     def _read_manifest(self, chunk: bytes) -> bytes:
         self._manifest |= manifest_members(chunk)
         self._saved_at = manifest_time(chunk) or self._saved_at
+        self.is_complete |= is_marked_complete(chunk)
         return chunk
 
     # The join, which both the preview and the merge compute.

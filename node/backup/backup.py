@@ -34,7 +34,7 @@ from coterie.crdt.core.fragment import Fragment
 from coterie.crdt.maintenance.backup import Backup
 from coterie.crdt.store.formats import STORE
 from coterie.gossip.peer import Peer
-from coterie.gossip.restore.manifest import encode_manifest
+from coterie.gossip.restore.manifest import encode_manifest, has_complete_data
 from coterie.gossip.sharding.snapshot_format import SNAPSHOT_TAG, load_table_chunk
 from coterie.gossip.sharding.writer_table import WriterTable
 from coterie.node.backup.sharded_backup import SnapshotReader
@@ -212,6 +212,7 @@ async def stream_backup(
     Raises:
         CopiesUnreachable: The member is ready, and a shard has no reachable complete replica.
     """
+    is_complete = has_complete_data(peer)
     is_partial = not peer.readiness.ready
     reader = None if shards is None else SnapshotReader(shards, is_partial=is_partial)
     header = SHARDED_HEADER if reader is not None and await reader.survey() else HEADER
@@ -228,7 +229,7 @@ async def stream_backup(
                     del block[:BLOCK_BYTES]
                 await trio.lowlevel.checkpoint()
     entries = backup.entry_count + (0 if reader is None else reader.entry_count)
-    block += encoder.frame(encode_manifest(peer, entries, backup.taken_at))
+    block += encoder.frame(encode_manifest(peer, entries, backup.taken_at, is_complete=is_complete))
     yield bytes(block) + encoder.finish(key)
 
 

@@ -112,13 +112,18 @@ async def restore_backup(
             f" --application if you trust the file, or {TRUSTED_RESTORE_HINT}",
         )
 
-    await calls.wait_for_catch_up()
+    is_handoff = options.is_handoff and values.is_complete
+    await calls.wait_for_catch_up(has_snapshot=is_handoff)
     # This raises if the node is an observer, such as a script, that has reached no full member.
     require_service(peer, "restore a backup")
     has_caught_up = peer.has_caught_up
     tally = Tally()
     skipped = values.skipped + shards.skipped
     await run(values.preview(known_members(peer), tally))
+    if is_handoff:
+        # Shards need a member that has caught up, which may in turn need these values.
+        await _merge_store(calls, values, on_progress)
+        calls.run(lambda _: peer.cluster_data.on_handoff())
     await shards.preview(values.provenance, tally)
     if options.only is not None and not skipped and (unknown := options.only - tally.found):
         raise BackupError(
@@ -134,7 +139,8 @@ async def restore_backup(
         raise refusal
 
     await shards.prepare()
-    await _merge_store(calls, values, on_progress)
+    if not is_handoff:
+        await _merge_store(calls, values, on_progress)
     await run(values.rewrite())
     await shards.apply(values.provenance)
     return Restored(values.undeleted + shards.undeleted, skipped, tally.report)

@@ -212,6 +212,9 @@ class ShardRestore:
     def _unreachable_error(self) -> CopiesUnreachable:
         placement = self._calls.placement()
         problem = "cannot restore the sharded maps"
+        if reason := self._calls.active_peer().cluster_data.wait_reason():
+            remedy = "use a ready member; in an empty cluster, start one with `--bootstrap true`"
+            return CopiesUnreachable(problem, why=reason, remedy=remedy)
         if placement.unreachable() and (awaited := placement.awaited()):
             return CopiesUnreachable(
                 problem,

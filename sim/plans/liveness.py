@@ -216,13 +216,17 @@ def is_waiting_for_lost_data(sim: Simulation, core: Collection[str]) -> bool:
 def max_wait_for_lost_shards(sim: Simulation, core: Collection[str]) -> float:
     """Return how many seconds a starting node may wait for the shards of a node that was cut off.
 
-    The result is 0 unless some node waits for shards that only a failed member has in memory.
+    The result is 0 unless some node waits for shards that only a failed member has in memory, or
+    a new node waits for a holder that became unreachable during its wait.
     """
     if len(core) == len(sim.nodes):
         return 0
     for peer in _peers(sim, core).values():
         readiness = peer.rebalancer.readiness
-        if not readiness.is_ready and readiness._shards_in_memory_of_failed_members():
+        is_blocked = (
+            readiness.unreachable_sources or readiness._shards_in_memory_of_failed_members()
+        )
+        if not readiness.is_ready and is_blocked:
             return (MAX_REPAIR_STALL_NS + peer.components.timing.move_after) / SECOND
     return 0
 

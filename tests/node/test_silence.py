@@ -79,8 +79,21 @@ async def test_start_waits_for_a_silent_seed(outage):
         ({"join": ["10.0.0.1:9999", SEED_ADDRESS]}, 1.5),
         ({"join": [SILENT], "observer": True, "data_dir": None}, 1.5),
         ({"join": [SILENT], "lose_disk": False}, 1.5),
+        ({"join": [SILENT], "lose_disk": False, "bootstrap": False}, 10.25),
+        ({"join": ["unknown.invalid"], "lose_disk": False, "bootstrap": False}, 10.25),
+        ({"join": ["10.0.0.2"], "lose_disk": False, "bootstrap": False}, 1.5),
     ],
-    ids=["silent", "unresolved", "closed", "own host", "observer", "stored state"],
+    ids=[
+        "silent",
+        "unresolved",
+        "closed",
+        "own host",
+        "observer",
+        "stored state",
+        "silent without bootstrap",
+        "unresolved without bootstrap",
+        "closed without bootstrap",
+    ],
 )
 @simulated
 async def test_lone_start_outlasts_its_wait(caplog, settings, seconds):
@@ -328,6 +341,41 @@ async def test_complete_handoff_of_an_unready_leaver_makes_a_member_ready(data_d
         await cluster.leave("n0")
         await ready(cluster, "n1")
         assert default(node) == 500
+
+
+@pytest.mark.parametrize("is_leaver_ready", [False, True])
+@simulated
+async def test_complete_handoff_counts_after_a_kill(is_leaver_ready):
+    async with SimulatedCluster(2) as cluster:
+        await write_on_first(cluster)
+        if not is_leaver_ready:
+            await cluster.leave("n0")
+            await start(cluster, "n0", lose_disk=False, min_members=3)
+        await start(cluster, "n1", bootstrap=False, min_members=3)
+        await cluster.leave("n0")
+        cluster.crash("n1")
+        node = await start(cluster, "n1", lose_disk=False, min_members=1)
+        await ready(cluster, "n1")
+        assert default(node) == 500
+
+
+@pytest.mark.parametrize("outage", [3, 9.9])
+@simulated
+async def test_restart_without_bootstrap_waits_for_a_silent_seed(outage):
+    async with SimulatedCluster(2) as cluster, trio.open_nursery() as nursery:
+        cluster["n1"].map("m")["stored"] = 1
+        await write_on_first(cluster)
+        cluster.partition({"n1"})
+        nursery.start_soon(heal_after, cluster, outage)
+        assert default(await start(cluster, "n1", lose_disk=False, bootstrap=False)) == 500
+
+
+@simulated
+async def test_ready_member_ends_the_search_of_a_restart_without_bootstrap():
+    async with SimulatedCluster(2, join=[SEED_ADDRESS, SILENT]) as cluster:
+        await write_on_first(cluster)
+        await start(cluster, "n1", lose_disk=False, bootstrap=False, ready_timeout=0)
+        assert await timed(ready(cluster, "n1")) < 0.5
 
 
 async def test_any_subdirectory_that_was_once_ready_counts(tmp_path):

@@ -151,6 +151,7 @@ def _readiness(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "search reports", len(check.search.reports), scale.members
     yield "searching members", len(check._searching_members), scale.members
     yield "goals of cluster data", len(peer.cluster_data._goals), MAX_GOALS
+    yield "sources of shards", len(peer.placement.announcements.sources), MAX_MEMBERS
     yield "admission requests", len(requests._requested), scale.members
     yield "relays for admission requests", len(requests._probe_relays), scale.members
     yield "admission rejections", len(requests._rejections), scale.members

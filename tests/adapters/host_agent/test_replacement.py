@@ -61,6 +61,16 @@ def test_agent_of_an_idle_site_is_replaced(host):
     assert new(f"user({key!r})") == "ann"
 
 
+def test_successor_without_bootstrap_does_not_wait_for_the_data_of_its_snapshot(host):
+    old = host.start_worker()
+    key, agent = old("log_in()"), host.agent
+    new = host.start_worker(bootstrap=False, ready_timeout=3600)
+    old.stop()
+    until(lambda: has_exited(agent))
+    assert new(f"user({key!r})") == "ann"
+    assert new(f"user({'0' * 32!r})") is None
+
+
 def test_short_command_writes_to_its_own_data_dir(host):
     old = host.start_worker()
     old("log_in()")
