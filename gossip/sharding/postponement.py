@@ -8,7 +8,7 @@ A member takes all its shards if together they fit its limits. Otherwise it stop
 do, because overwrites would bring the same data. `Placement` therefore lets the next member stand
 in as the holder, so that writes, handoffs and purges follow their usual rules.
 
-A member learns the size of a shard by fetching it, which also works with members of release 0.7.0.
+A member learns the size of a shard by fetching it.
 """
 
 from __future__ import annotations

@@ -6,8 +6,7 @@ import pytest
 import trio
 
 from coterie.agent.diagnosis.shard_checks import check_availability
-from coterie.gossip.member import PROTOCOL
-from coterie.gossip.sharding import placement, shard_numbers
+from coterie.gossip.sharding import shard_numbers
 from coterie.sim.app import SimulatedCluster
 from tests.node.simulated_shards import contents, fill, settle, simulated
 
@@ -80,25 +79,6 @@ async def test_other_members_stand_in_until_the_shards_have_shrunk():
             await pages.put(key, "x" * 2000)
         await settle(cluster, cluster.running)
         assert cluster["n3"].shards().entries == len(PAGES)
-
-
-@simulated
-async def test_writers_that_ignore_postponements_fill_no_member(monkeypatch):
-    """Members of release 0.7.0 behave like this."""
-    monkeypatch.setattr(placement, "STAND_IN_PROTOCOL", PROTOCOL + 1)
-    async with two_hosts(2, 0.8) as cluster:
-        rebalancers = [cluster[name]._runtime.peer.rebalancer for name in ("n0", "n1")]
-        for rebalancer in rebalancers:
-            rebalancer.placement._refresh_postponed = lambda: None
-            rebalancer._postponement._store.set_limits(None)
-        await cluster.leave("n2")
-        await cluster.leave("n3")
-        await cluster.restart("n2", lose_disk=True)
-        await trio.sleep(3)
-        for _ in range(2):
-            await overwrite_and_check(cluster, "n0")
-        shards = [replica.shard for replica in rebalancers[0].replicas.by_shard.values()]
-        assert {len(shard.writes(key)) for shard in shards for key in shard.all_keys()} == {1}
 
 
 @simulated
