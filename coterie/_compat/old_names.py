@@ -83,7 +83,7 @@ RENAMED_MEMBERS: dict[str, dict[str, str]] = {
         "ahead": "extra_context_of",
         "change": "write_many",
         "changed_internal_keys": "queues.changed_internal_keys",
-        "changed_rights": "queues.changed_rights",
+        "changed_rights": "queues.old_loans",
         "changed_since": "keys_changed_since",
         "compacted_log": "update_log.compacted",
         "comparer": "range_merger",

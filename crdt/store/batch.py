@@ -111,6 +111,8 @@ class OpenBatch:
         """The live writes and the removals of every modified key, from before the batch."""
         self.accessed_names: set[str] = set()
         """The names of the values that the block has used and that have an expiry deadline."""
+        self.concurrent: set[bytes] = set()
+        """The keys whose earlier writes stay. `net_changes` finds them."""
         self.keeps_stamp: set[bytes] = set()
         """The keys whose timestamp has a meaning for their writer, and must not be replaced."""
         self.is_aborted = False
@@ -157,6 +159,10 @@ class OpenBatch:
         for key, (original, _) in self.originals.items():
             entry = entries.get(key, ())
             if entry and entry is not original:
+                if entry[1:]:
+                    # The block has added a concurrent write.
+                    entry = tuple(write for write in entry if write not in original)
+                    self.concurrent.add(key)
                 ((stamp, _, _, payload),) = entry
                 writes.append((key, payload, stamp))
             elif original and not entry:

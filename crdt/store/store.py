@@ -40,6 +40,7 @@ from coterie._compat.old_names import with_old_names
 from coterie.crdt.core.clock import MAX_TIMESTAMP, HybridClock
 from coterie.crdt.core.codec import baseline_of, encode
 from coterie.crdt.core.context import NO_BASELINE, Baseline, CausalContext, Span
+from coterie.crdt.core.custody import CustodyOf
 from coterie.crdt.core.errors import CrdtError
 from coterie.crdt.core.fragment import EMPTY_CONTEXT, Fragment
 from coterie.crdt.core.keys import after_prefix, decode_key, encode_component, encode_key, escape
@@ -258,6 +259,13 @@ class Store(TrackingKernel):
     def disable_lock(self) -> None:
         """Stop locking the store and its values, because the node serializes all mutations."""
         self._lock = None
+
+    def set_custody(
+        self, custody: Callable[[], CustodyOf], before_spending: Callable[[bytes], None]
+    ) -> None:
+        """Let the cluster decide who may spend the rows of bounded counters. See `Kernel`."""
+        self.custody = custody
+        self.before_spending = before_spending
 
     def set_limits(self, limits: WriteLimits | None) -> None:
         """Limit the size of the application's writes. Merges are never limited."""

@@ -524,7 +524,7 @@ class TrackingKernel(Kernel):
         writes, removals = open_batch.net_changes(self.entries)
         self._close_batch(open_batch)
         if writes or removals:
-            self.write_many(writes, removals, as_batch=True)
+            self.write_many(writes, removals, as_batch=True, concurrent=open_batch.concurrent)
 
     def _close_batch(self, open_batch: OpenBatch) -> None:
         """Roll a batch back, and accept other writes again. Safe to repeat."""

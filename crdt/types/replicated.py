@@ -410,7 +410,13 @@ class Replicated(Schema, ABC):
         require_type(self._kernel.key_index, key, self._kernel.schema.INSIDE)
         self._cached_key = key
 
-    def _change(self, writes: Sequence[NewWrite], removals: Sequence[bytes] = ()) -> Delta:
+    def _change(
+        self,
+        writes: Sequence[NewWrite],
+        removals: Sequence[bytes] = (),
+        *,
+        concurrent: bool = False,
+    ) -> Delta:
         """Apply `writes` and `removals`, whose keys include the prefix, and return one delta."""
         kind, prefix_length = self._root
         if not writes and not removals:
@@ -421,7 +427,7 @@ class Replicated(Schema, ABC):
                 self._require_type(key)
             if self._name_prefix in self._kernel.timed_names:
                 self._kernel.before_write(self._kernel.timed_names[self._name_prefix])
-        fragment = self._kernel.write_many(writes, removals)
+        fragment = self._kernel.write_many(writes, removals, concurrent=concurrent)
         if prefix_length:
             entries = {key[prefix_length:]: entry for key, entry in fragment.entries.items()}
             key_contexts = {

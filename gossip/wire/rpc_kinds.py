@@ -30,6 +30,6 @@ class RpcKind(IntEnum):
     QUOTA_RESERVATION = 12
     """Asks a member to agree that the caller resumes the saved quotas of an exact rate limit."""
     RIGHTS_RETURN = 13
-    """Asks a member to confirm its data directory, before it gets that directory's rights back."""
+    """Sent only by release 0.8.0, before it returns rights (`gossip/counters/old_loans.py`)."""
     CLOSED_PORT = 14
     """Tells a member on the same host that a port of a join address is closed."""

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import logging
+import os
 from dataclasses import replace
 from functools import partial
+from hashlib import blake2b
 
 import trio
+from coterie.node.local_group.shared_data_dir import TOP_LEVEL
 
 from coterie import gossip
 from coterie.crdt import CrdtError
@@ -107,6 +110,9 @@ def create_peer(
         ) from None
 
     peer.components.rights_recovery.accepts_returns = not options.is_recovering
+    if shared_dir is not None:
+        location = f"{system.name} {os.path.realpath(shared_dir.path(TOP_LEVEL))}"
+        peer.components.rights.pool = blake2b(os.fsencode(location), digest_size=8).hexdigest()
     peer.placement.is_recovering = shared_dir is not None and shared_dir.has_orphans
     return peer
 

@@ -162,7 +162,6 @@ class Exemption(StrEnum):
     HOLDER_FORGOTTEN = "no directory remembers the holder of the rights", "DATA-42"
     LEAVER_WRITES_LOST = "the last writes of a leaving process were lost", "DATA-42"
     LATE_RIGHTS = "rights may have arrived after the horizon", "DATA-42"
-    HEIR_RECORD_EXPIRED = "the record of the heir has expired", "DATA-42"
     # Expulsions.
     READER_EXPELLED = "the reader was expelled", "MEMBER-13"
     MUTUAL_EXPULSION = "two members expelled each other", "MEMBER-15"

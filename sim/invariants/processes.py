@@ -51,8 +51,6 @@ class Process:
     exited_at: int | None = None
     left_at: int | None = None
     """The time at which the process began to leave, or None if it never did."""
-    left_unready: bool = False
-    """Whether it began to leave before it was ready or had inherited its bounded-counter rights."""
     heir: str = ""
     """The replica that agreed to inherit the process's bounded-counter rights."""
     lost_power: bool = False

@@ -246,6 +246,24 @@ SCENARIO_MUTANTS = {
             "if False",
         ),
     },
+    "rights": {
+        "heir-is-named-before-the-commit": Bug(
+            "gossip.counters.rights:CounterRights._save_wills",
+            "self._when_saved(",
+            "(lambda confirm, now: confirm(now))(",
+        ),
+        "record-counts-before-the-catch-up": Bug(
+            "gossip.counters.heirs:Heirs.read", "if not (", "if False and ("
+        ),
+        "holder-spends-claimed-rights": Bug(
+            "gossip.counters.heirs:Heirs.read",
+            "self.pending[replica] = will",
+            "self.pending[replica] = will; self._heirs[replica] = heir",
+        ),
+        "first-sale-rewrites-the-inherited-row": Bug(
+            "crdt.types.bounded_counter:BoundedCounter._move", "== [name]", "is None"
+        ),
+    },
 }
 """The bugs that each scenario must catch."""
 

@@ -7,6 +7,7 @@ from tests.deployments.scenarios.deadlines import NearDeadline
 from tests.deployments.scenarios.directories import OldDirectories
 from tests.deployments.scenarios.expiries import MassExpiry
 from tests.deployments.scenarios.leaves import LeaveOutage
+from tests.deployments.scenarios.rights import RightsHandover
 from tests.deployments.scenarios.shards import ShardRaces
 from tests.deployments.scenarios.starts import StartOutage
 from tests.deployments.scenarios.tombstones import LatePuts
@@ -24,4 +25,5 @@ SCENARIOS: dict[str, type[Scenario]] = {
     "acknowledgments": ThirdMemberAcks,
     "shards": ShardRaces,
     "batches": BatchStream,
+    "rights": RightsHandover,
 }

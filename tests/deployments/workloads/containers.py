@@ -107,7 +107,7 @@ class GrowOnlyCounter(Container):
 
 
 class BoundedCounter(Container):
-    CHANGES = ("add",)
+    CHANGES = ("add", "add", "add", "add", "add", "drop")
 
     def read(self, node):
         return _digits(node.bounded(self.name).value, 2)

@@ -73,7 +73,15 @@ class Values(Workload):
     def _change_any(self, process: Process, kind: type[Container]) -> Write:
         if len(self._current[kind].adds) == MAX_ITEMS:
             self._current[kind] = self.create(kind)
-        return self.change(process, self._current[kind], self._random.choice(kind.CHANGES))
+        value = self._current[kind]
+        method = self._random.choice(kind.CHANGES)
+        if kind is containers.BoundedCounter and method == "drop":
+            # An increment that is concurrent with the drop would bring back its whole row (P6).
+            if all(map(self._ledger.knowledge_of(process), value.adds)):
+                self._current[kind] = self.create(kind)
+            else:
+                method = "add"
+        return self.change(process, value, method)
 
     def change(self, process: Process, value: Value, method: str) -> Write:
         """Call a method of the container of `value`, and record what it has added and removed."""

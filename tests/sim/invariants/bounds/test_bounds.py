@@ -16,7 +16,7 @@ from coterie.sim.invariants import bounds
 
 DATA = frozenset(
     "changed_internal_keys changed_keys deadlines extra_contexts newly_expired "
-    "changed_rights awaited_counters _uncommitted "
+    "old_loans _held_elsewhere "
     "unlogged_keys _unlogged_keys stable_keys unsaved_ranges "
     "by_prefix _added_in_batch _awaited _retained _obsolete _unloaded _unread "
     "_by_key _deferred_keys _early _entries _followers _hashes _index_slot "

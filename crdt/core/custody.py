@@ -1,0 +1,58 @@
+"""Says which process may spend each row of a bounded counter, and sums the rows by process.
+
+A standalone replica holds only its own row. In a cluster, `gossip/counters/heirs.py` also assigns
+the rows of the processes that have exited.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable
+from typing import NamedTuple
+
+
+class Custody(NamedTuple):
+    """The right to spend one row."""
+
+    holder: str
+    is_lent: bool = False
+    """Whether the row may return to another member, so that the holder spends it last."""
+
+
+CustodyOf = Callable[[str], Custody]
+"""Returns the custody of a row. After any change, a new function replaces the previous function."""
+
+
+class Estates:
+    """The balances of one counter's rows, grouped by their custody."""
+
+    __slots__ = ("custody_of", "rights", "rows")
+
+    def __init__(self, custody_of: CustodyOf) -> None:
+        self.custody_of = custody_of
+        self.rows: dict[Custody, dict[str, int]] = {}
+        """The balances that are not zero. An overspent row has a negative balance."""
+        self.rights: dict[str, int] = {}
+        """The sum of each holder's balances."""
+
+    def add(self, amounts: Iterable[tuple[Hashable, int]], sign: int = 1) -> None:
+        """Add `amounts` to the rows that they name. Names of other sums are not strings."""
+        for row, amount in amounts:
+            if amount and type(row) is str:
+                custody = self.custody_of(row)
+                self.rights[custody.holder] = self.rights.get(custody.holder, 0) + sign * amount
+                balances = self.rows.setdefault(custody, {})
+                balances[row] = balances.get(row, 0) + sign * amount
+                if not balances[row]:
+                    del balances[row]
+
+    def regrouped(self, custody_of: CustodyOf) -> Estates:
+        """Return the same balances, grouped by `custody_of`."""
+        estates = Estates(custody_of)
+        for balances in self.rows.values():
+            estates.add(balances.items())
+        return estates
+
+    def held_by(self, holder: str) -> Iterable[tuple[str, int]]:
+        """Yield the rows of `holder` with their balances, and the lent rows last."""
+        for is_lent in (False, True):
+            yield from self.rows.get(Custody(holder, is_lent), {}).items()

@@ -1,0 +1,195 @@
+"""Settles the loans of release 0.8.0, in stored data and during a rolling upgrade.
+
+That release transfers a leaver's rights in every counter, and notes in the rows to which data
+directory they belong. For each holder and owner, a row has the total that it has promised, and the
+total that it has sent. An empty holder stands for the rights that are no longer on loan.
+
+Suppose that the row B has 50 rights, of which 30 belong to the directory D. Whoever holds B moves
+the 30 to the new row "B+@D", and records that row as a loan of D. It then returns like any other.
+The holder settles a counter before it spends from it. After a crash, its next process therefore
+writes the same totals, and no right is moved twice.
+
+An heir of 0.8.0 follows the records of heirs, but ignores the wills. It takes the rights into its
+own row, and returns them by itself if a record names their owner and the owner confirms.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+
+from coterie.crdt import BoundedCounter, Store
+from coterie.crdt.core.expiry import MAX_TTL_SECONDS
+from coterie.crdt.types.bounded_counter import read_old_loans
+from coterie.gossip.counters.heirs import Heirs, Will
+from coterie.gossip.member import Claim
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.rpc import Responder, Rpc
+from coterie.gossip.timing import MILLISECOND, SECOND
+from coterie.gossip.wire.rpc_kinds import RpcKind
+
+LAST_PROTOCOL_WITH_LOANS = 8
+
+OWNER_SUFFIX = " owner"
+"""Follows a replica in the key of the record that names the replica's data directory."""
+
+LOAN_INFIX = "+@"
+SETTLED = ""
+
+MAX_COUNTERS_PER_SLICE = 32
+POLL_INTERVAL_NS = 10 * MILLISECOND
+
+
+class OldLoans:
+    """Converts the old loans that this process holds, and cooperates with heirs of 0.8.0.
+
+    Args:
+        claimant: Returns this member's data directory once it may claim loans, and otherwise "".
+    """
+
+    def __init__(
+        self, shared: PeerContext, store: Store, heirs: Heirs, rpc: Rpc, claimant: Callable[[], str]
+    ) -> None:
+        self._timers = shared.timers.scope(OldLoans)
+        self._work = shared.work
+        self._record_ttl = min(shared.timing.horizon / SECOND, MAX_TTL_SECONDS)
+        self._store = store
+        self._heirs = heirs
+        self._claimant = claimant
+        self._held_elsewhere: dict[bytes, None] = {}
+        """The prefixes of the counters in which other processes hold old loans."""
+        rpc.handlers[RpcKind.RIGHTS_RETURN] = self._on_return_offer
+
+    def on_custody_changed(self) -> None:
+        self._store.queues.old_loans.update(self._held_elsewhere)
+        self._held_elsewhere = {}
+
+    def run_pending(self, now: int) -> None:
+        """Settle a slice of the counters. The store must be open."""
+        heirs = self._heirs
+        for replica in list(filter(self._is_held, heirs.expiring)):
+            heir = heirs.heir_of(replica)
+            match heirs.map.get_including_expired(replica + OWNER_SUFFIX):
+                case [str(home)]:
+                    heirs.write_will(replica, Will(heir, home))
+            heirs.name_heir(replica, heir)
+        queue = self._store.queues.old_loans
+        if queue and "slice" not in self._timers:
+            self._timers.set("slice", now + POLL_INTERVAL_NS, lambda _: self._work.add("rights"))
+            if not self._store.key_index.advance():
+                for prefix in list(islice(queue, MAX_COUNTERS_PER_SLICE)):
+                    self.settle(prefix)
+
+    def _is_held(self, row: str) -> bool:
+        return self._heirs.custody_of(row).holder == self._store.replica
+
+    def settle(self, prefix: bytes) -> None:
+        """Settle the loans that this process holds in the counter at `prefix`."""
+        store = self._store
+        if prefix not in store.queues.old_loans:
+            return
+        counter = BoundedCounter.view_of(store, prefix, (BoundedCounter.KIND, len(prefix)))
+        with store.unlimited():
+            is_open = keep_promises(counter, self._is_held)
+            for (holder, owner), debt in _debts(counter).items():
+                amount = min(debt, counter._sum(holder))
+                if not self._is_held(holder):
+                    is_open = True
+                elif amount > 0:
+                    loan = holder + LOAN_INFIX + owner
+                    _send(counter, holder, loan, amount, (SETTLED, owner), debt)
+        # A batch may still be rolled back, so the counter stays in the queue.
+        if store.in_batch:
+            return
+        for row in counter.replicas():
+            holder, _, owner = row.partition(LOAN_INFIX)
+            if owner and "+" not in owner and not self._heirs.heir_of(row):
+                if self._is_held(holder):
+                    self._heirs.write_will(row, Will(holder, owner))
+                    self._heirs.name_heir(row, holder)
+                else:
+                    is_open = True
+        if is_open:
+            self._held_elsewhere[prefix] = None
+        del store.queues.old_loans[prefix]
+
+    # Heirs of release 0.8.0.
+
+    def name_owners(self, heir: Claim, home: str) -> None:
+        """Tell an old `heir` which rows this process holds, and to whom their rights return."""
+        if heir.newest > LAST_PROTOCOL_WITH_LOANS:
+            return
+        heirs = self._heirs
+        me = self._store.replica
+        rows = {me: 0}
+        for counter in self._store.values_of_type(BoundedCounter):
+            if counter is not None:
+                rows.update(counter._estates().held_by(me))
+        for row in filter(self._is_held, rows):
+            name = row
+            while name != me and name not in heirs.loans:
+                if not heirs.heir_of(name):
+                    heirs.name_heir(name, name.rpartition("+")[0])
+                name = heirs.heir_of(name)
+            if owner := home if name == me else heirs.loans[name].home:
+                heirs.map.put_essential(row + OWNER_SUFFIX, [owner], self._record_ttl)
+
+    def _on_return_offer(
+        self, caller: Claim, body: bytes, deadline: int, respond: Responder, now: int
+    ) -> None:
+        """Respond with the ID of this member's directory, as soon as it may receive its rights."""
+        if self._claimant() or now >= deadline:
+            respond(self._claimant().encode(), now)
+        else:
+            retry = partial(self._on_return_offer, caller, body, deadline, respond)
+            self._timers.set(("offer", caller.name), now + POLL_INTERVAL_NS, retry)
+
+
+def keep_promises(counter: BoundedCounter, is_held: Callable[[str], bool]) -> bool:
+    """Send what the held rows have promised. Return whether other rows have such promises."""
+    has_others = False
+    for name, row in counter._rows().items():
+        loans = read_old_loans(row.transfers).items()
+        unsent = {
+            account: promised - sent for account, (promised, sent) in loans if promised > sent
+        }
+        if unsent and not is_held(name):
+            has_others = True
+        elif unsent:
+            available = max(0, counter._sum(name) + sum(unsent.values()))
+            for (holder, owner), promised in unsent.items():
+                amount = min(promised, available)
+                available -= amount
+                _send(counter, name, holder, amount, (holder, owner), amount)
+    return has_others
+
+
+def _debts(counter: BoundedCounter) -> Counter[tuple[str, str]]:
+    """Return the amount of each open loan, by holder and owner."""
+    debts = Counter[tuple[str, str]]()
+    for name, row in counter._rows().items():
+        for (holder, owner), (promised, sent) in read_old_loans(row.transfers).items():
+            if holder != SETTLED:
+                debts[holder, owner] += sent
+            # The entry for a row's own account has the rights that were first lent in that row.
+            if holder != name:
+                debts[name, owner] -= promised
+    return +debts
+
+
+def _send(
+    counter: BoundedCounter, name: str, to: str, amount: int, account: tuple[str, str], booked: int
+) -> None:
+    """Transfer `amount` from the row `name`, and add `booked` to the sent total of `account`."""
+    row = counter._row(name)
+    loans = read_old_loans(row.transfers)
+    _, sent = loans.get(account, (0, 0))
+    loans[account] = sent + booked, sent + booked
+    row = row.with_transfer(to, min(amount, row.room_for(to)))
+    transfers = [(recipient, total) for recipient, total in row.transfers if total]
+    for (holder, owner), (promised, sent) in loans.items():
+        transfers.append((f"\0{promised} {sent} {owner} {holder}", 0))
+    payload = tuple(row._replace(transfers=tuple(sorted(transfers))))
+    counter._change([(counter._prefix + name.encode(), payload, 0)])
