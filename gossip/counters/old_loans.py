@@ -4,7 +4,7 @@ That release transfers a leaver's rights in every counter, and notes in the rows
 directory they belong. For each holder and owner, a row has the total that it has promised, and the
 total that it has sent. An empty holder stands for the rights that are no longer on loan.
 
-Suppose that the row B has 50 rights, of which 30 belong to the directory D. Whoever holds B moves
+Suppose that the row B has 50 rights, of which 30 belong to the directory D. Its holder moves
 the 30 to the new row "B+@D", and records that row as a loan of D. It then returns like any other.
 The holder settles a counter before it spends from it. After a crash, its next process therefore
 writes the same totals, and no right is moved twice.
