@@ -34,9 +34,9 @@ SELECTORS = (
     *PATH_SUBSTITUTES, "prefix", "start", "stop", "limit", "after", "only", "path", "sharded",
     "where", "pattern", "node", "member", "n", "zones", "tag", "healthy", "own", "service", "id",
     "candidate", "topic", "entry", "entries", "largest", "filter", "match", "separator", "nodemeta",
-    "passing", "cas", "exact",
+    "passing", "cas", "exact", "keyprefix", "startswith",
 )  # fmt: skip
-"""The parameters and fields that restrict some route, subcommand or Consul endpoint."""
+"""The parameters and fields that restrict some route or subcommand, and common synonyms."""
 
 ORDINARY_WORDS = ("shop", "step", "state", "note", "tab", "batch", "patch", "sentry", "shared")
 """Words that differ from a selector by one letter, but are unlikely to be misspellings."""

@@ -152,6 +152,10 @@ def _readiness(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "searching members", len(check._searching_members), scale.members
     yield "goals of cluster data", len(peer.cluster_data._goals), MAX_GOALS
     yield "sources of shards", len(peer.placement.announcements.sources), MAX_MEMBERS
+    shards = peer.rebalancer.readiness
+    yield "saved sources of shards", len(shards._saved_sources), MAX_MEMBERS
+    yield "unreachable sources of shards", len(shards.unreachable_sources), MAX_MEMBERS
+    yield "failures before the wait for shards", len(shards._earlier_failures), MAX_MEMBERS
     yield "admission requests", len(requests._requested), scale.members
     yield "relays for admission requests", len(requests._probe_relays), scale.members
     yield "admission rejections", len(requests._rejections), scale.members

@@ -12,6 +12,7 @@ from coterie.gossip.encryption.secure_channel import MAX_REMOVED_SECRETS
 from coterie.gossip.encryption.sessions import MAX_SESSIONS
 from coterie.gossip.messaging.broadcasts import (
     MAX_EVENTS_IN_FLIGHT,
+    MAX_RESENT_BYTES,
     MAX_RETAINED_EVENT_BYTES,
     MAX_UNKNOWN_ORIGIN_EVENTS,
 )
@@ -147,6 +148,7 @@ def _received_events(peer: Peer, scale: Scale) -> Iterator[Size]:
     broadcasts = peer.components.broadcasts
     max_streams = 2 * scale.members + 16
     waiting = sum([len(stream.waiting) for stream in broadcasts._streams.values()])
+    yield "events that a leave resends", len(broadcasts._resendable), MAX_RESENT_BYTES
     unknown = len(broadcasts._unknown_origin_events)
     yield "burst acks due", len(broadcasts._burst_acks_due), scale.members
     yield "event streams", len(broadcasts._streams), max_streams
