@@ -404,7 +404,7 @@ class BulkImport:
 @contextmanager
 def restrict_cores(count: int) -> Iterator[None]:
     """Restrict the processes that start in the block to `count` cores, on Linux."""
-    if not hasattr(os, "sched_setaffinity"):
+    if sys.platform != "linux":
         yield
         return
     cores = os.sched_getaffinity(0)

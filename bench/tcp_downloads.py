@@ -5,6 +5,7 @@ from __future__ import annotations
 import selectors
 import socket
 import struct
+import sys
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
@@ -34,7 +35,8 @@ class Downloads:
         self.received = 0
         """The bytes that all clients together have received so far."""
         listener = self._open_socket(server)
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, CONGESTION_CONTROL)
+        if sys.platform == "linux":
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, CONGESTION_CONTROL)
         listener.bind((server.address, 0))
         listener.listen()
         self._selector.register(listener, selectors.EVENT_READ, partial(self._accept, listener))

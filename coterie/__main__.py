@@ -35,6 +35,8 @@ def fork_under_init() -> None:
     drops every signal for which process 1 has no handler. It also reaps orphans, and exits with the
     child's status.
     """
+    if sys.platform == "darwin":
+        raise NotImplementedError("macOS has no sigwaitinfo")
     names = "TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "CHLD"
     awaited = {signal.Signals[f"SIG{name}"] for name in names}
     signal.pthread_sigmask(signal.SIG_BLOCK, awaited)

@@ -69,7 +69,7 @@ def enable(sock: socket.socket) -> None:
 def read(*socks: socket.socket) -> IcmpErrors:
     """Drain the error queues of `socks` without blocking."""
     errors = IcmpErrors([], Counter())
-    if AVAILABLE:
+    if sys.platform == "linux" and AVAILABLE:
         for sock in socks:
             for _ in range(MAX_ERRORS_PER_READ):
                 try:

@@ -17,6 +17,7 @@ import pytest
 
 from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.demo.cluster import Agent
+from coterie.node.configuration.settings import HostName
 from tests.agent.clusters import Cluster, ready_agents
 from tests.waiting import until
 
@@ -191,7 +192,7 @@ def test_automatically_named_agents_log_their_final_names() -> None:
             with Client(fields["http"]) as client:
                 assert client.get("v1", "status")["name"] == fields["name"]
             join = ["--join", fields["gossip"]]
-    host = socket.gethostname()
+    host = HostName.own()
     assert names == [host, f"{host}-2"]
 
 

@@ -4,7 +4,6 @@ import pickle
 from dataclasses import fields, replace
 from inspect import signature
 from pathlib import Path
-from socket import gethostname
 from typing import Any
 
 import pytest
@@ -18,7 +17,7 @@ def test_default_config_binds_loopback_on_the_documented_port() -> None:
     assert str(config.bind_address) == "127.0.0.1:7847"
     assert config.secret_bytes == b""
     assert config.http_address is None
-    assert Config().name == gethostname()
+    assert Config().name == HostName.own()
 
 
 def test_config_survives_pickling() -> None:
