@@ -84,7 +84,7 @@ def run_bulk(
     outer_keys = _keys_of(_in_bulk_call.get(), cache, method)
     token = _in_bulk_call.set((*_in_bulk_call.get(), _Call(cache, method, key)))
     try:
-        _check_recursion(outer_keys, key, keys)
+        _check_recursion(method, outer_keys, key, keys)
         return one_by_one()
     except _EndlessRecursion:
         if outer_keys:
@@ -102,13 +102,17 @@ def _keys_of(calls: tuple[_Call, ...], cache: object, method: str) -> list[Any]:
     return [call.key for call in calls if call.cache is cache and call.method == method]
 
 
-def _check_recursion(outer_keys: list[Any], key: Any, keys: Collection[Any]) -> None:
+def _check_recursion(method: str, outer_keys: list[Any], key: Any, keys: Collection[Any]) -> None:
     """Raise `_EndlessRecursion` if the override for `key` repeats itself by asking for `keys`."""
     if key in keys or len(outer_keys) >= MAX_NESTED_BULK_CALLS:
         raise _EndlessRecursion
     if outer_keys and isinstance(key, str):
         # Detect the sequence `a`, `old:a`, `old:old:a` before the override writes to the third key.
         outer = str(outer_keys[-1])
+        if method != "set" and key.startswith(outer):
+            # The keys may form a tree, such as `book`, `book/1` and `book/1/1`. Stopping early
+            # would leave stale entries, whereas going too far causes only a miss.
+            return
         starts = (start for start in range(len(key)) if key.startswith(outer, start))
         if any(key[:start] + key + key[start + len(outer) :] in keys for start in starts):
             raise _EndlessRecursion

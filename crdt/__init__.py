@@ -37,6 +37,7 @@ Besides the terms of the glossary, the layers share these:
 from coterie.crdt.core.clock import HybridClock
 from coterie.crdt.core.context import CausalContext, Dot
 from coterie.crdt.core.errors import CrdtError, InsufficientRights, OutOfRange, OverLimit
+from coterie.crdt.core.usage_warnings import UsageWarning
 from coterie.crdt.store.guarded import Guarded
 from coterie.crdt.store.store import Store
 from coterie.crdt.types.accessors import NamedValues
@@ -73,4 +74,5 @@ __all__ = [
     "PNCounter",
     "Replicated",
     "Store",
+    "UsageWarning",
 ]

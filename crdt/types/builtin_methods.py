@@ -15,6 +15,7 @@ from datetime import timedelta
 from itertools import chain
 from typing import Any, Self, TypeAlias, TypeVar
 
+from coterie.crdt.core.usage_warnings import check_lookup
 from coterie.crdt.core.values import Value, element_to_key
 
 from .replicated import Delta
@@ -132,15 +133,6 @@ def _keys_to_add(elements: Iterable[Value]) -> ElementKeys:
     return dict.fromkeys(map(element_to_key, elements))
 
 
-def _keys_to_find(elements: Iterable[Value]) -> ElementKeys:
-    """Encode `elements`, and skip the elements that no replicated set can contain."""
-    keys: ElementKeys = {}
-    for element in elements:
-        with suppress(TypeError, ValueError):
-            keys[element_to_key(element)] = None
-    return keys
-
-
 class SetMethods(MutableSet[Value]):
     """The methods of `set`. They match elements as `in` does, so `1` does not match `True`."""
 
@@ -162,17 +154,27 @@ class SetMethods(MutableSet[Value]):
     def _toggle_all(self, keys: ElementKeys) -> Delta:
         """Atomically remove the elements that are present, and add the rest."""
 
+    def _keys_to_find(self, elements: Iterable[Value]) -> ElementKeys:
+        """Encode `elements`, and skip the elements that no replicated set can contain."""
+        keys: ElementKeys = {}
+        for element in elements:
+            try:
+                keys[element_to_key(element)] = None
+            except (TypeError, ValueError):
+                check_lookup(self, element)
+        return keys
+
     def update(self, *others: Iterable[Value]) -> Delta:
         """Add the elements of `others`, or none if any is invalid, and return a single delta."""
         return self._add_all(_keys_to_add(chain(*others)))
 
     def difference_update(self, *others: Iterable[Value]) -> Delta:
         """Remove the elements of `others`, and return a single delta."""
-        return self._discard_all(_keys_to_find(chain(*others)))
+        return self._discard_all(self._keys_to_find(chain(*others)))
 
     def intersection_update(self, *others: Iterable[Value]) -> Delta:
         """Keep only the elements that are in all of `others`, and return a single delta."""
-        return self._keep_common(list(map(_keys_to_find, others)))
+        return self._keep_common(list(map(self._keys_to_find, others)))
 
     def symmetric_difference_update(self, other: Iterable[Value]) -> Delta:
         """Remove the elements of `other` that are present, add the rest, and return the delta."""
@@ -190,13 +192,13 @@ class SetMethods(MutableSet[Value]):
         """Return the elements that are in this set and in all of `others`."""
         first, *rest = others or (self,)
         common = [element for element in first if element in self]
-        for keys in map(_keys_to_find, rest):
+        for keys in map(self._keys_to_find, rest):
             common = [element for element in common if element_to_key(element) in keys]
         return set(common)
 
     def difference(self, *others: Iterable[Value]) -> set[Value]:
         """Return the elements that are in none of `others`."""
-        keys = _keys_to_find(chain(*others))
+        keys = self._keys_to_find(chain(*others))
         return {element for element in self if element_to_key(element) not in keys}
 
     def symmetric_difference(self, other: Iterable[Value]) -> set[Value]:

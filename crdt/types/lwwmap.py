@@ -24,6 +24,7 @@ from coterie.crdt.core.fragment import PAYLOAD, STAMP, Payload
 from coterie.crdt.core.keys import MAX_KEY_BYTES, STR_TAG, after_prefix, decode_key, encode_key
 from coterie.crdt.core.mutation_lock import REJECT_IF_REENTRANT, value_mutator
 from coterie.crdt.core.schema import Kind
+from coterie.crdt.core.usage_warnings import check_lookup
 from coterie.crdt.core.values import (
     DELETED,
     MAX_UNCHECKED_STR_LENGTH,
@@ -181,8 +182,11 @@ class LWWMap(Replicated, DictMethods[Value]):
             self._hide_if_expired()
         try:
             entry = self._kernel.entries[self._prefix + encode_key(key)]
-        except (TypeError, ValueError, KeyError):
+        except KeyError:
+            raise KeyError(key) from None
+        except (TypeError, ValueError):
             # An invalid key is reported as missing.
+            check_lookup(self, key)
             raise KeyError(key) from None
         value = entry[0][PAYLOAD]
         if type(value) in SCALARS:
@@ -196,6 +200,7 @@ class LWWMap(Replicated, DictMethods[Value]):
         try:
             entry = self._entry(encode_key(key))  # type: ignore[arg-type]  # `in` accepts any object
         except (TypeError, ValueError):
+            check_lookup(self, key)
             return False
         return latest_value(entry, self.clock) is not DELETED
 

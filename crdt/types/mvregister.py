@@ -12,6 +12,7 @@ Reference: Preguiça et al., "Dotted version vectors" (2012).
 from __future__ import annotations
 
 from coterie.crdt.core.mutation_lock import value_mutator
+from coterie.crdt.core.usage_warnings import check_truth
 from coterie.crdt.core.values import (
     Value,
     detached,
@@ -56,3 +57,6 @@ class MVRegister(Replicated):
         entry = self._entry(b"")
         values = {pack(payload): payload for _, _, _, payload in entry}
         return [detached(values[encoded]) for encoded in sorted(values)]
+
+    def __bool__(self) -> bool:
+        return check_truth(self)

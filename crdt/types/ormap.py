@@ -23,6 +23,7 @@ from coterie.crdt.core.keys import decode_key, encode_component, encode_key
 from coterie.crdt.core.mutation_lock import value_mutator
 from coterie.crdt.core.paths import check, leaf_type, require_type, section, sections
 from coterie.crdt.core.schema import TYPES, Kind
+from coterie.crdt.core.usage_warnings import check_lookup
 
 from .builtin_methods import StoredKey
 from .ewflag import EWFlag
@@ -137,6 +138,7 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
             path = self._prefix + encode_component(encode_key(key))  # type: ignore[arg-type]
         except (TypeError, ValueError):
             # An invalid key cannot be in the map.
+            check_lookup(self, key)
             return False
         return self._kernel.key_index.any_key(path) is not None
 

@@ -24,6 +24,7 @@ from coterie.crdt.core.fragment import Payload
 from coterie.crdt.core.keys import after_prefix
 from coterie.crdt.core.mutation_lock import REJECT_IF_REENTRANT, value_mutator
 from coterie.crdt.core.schema import Kind
+from coterie.crdt.core.usage_warnings import check_lookup
 from coterie.crdt.core.values import (
     DELETED,
     Value,
@@ -144,6 +145,7 @@ class ORSet(Replicated, SetMethods):
             return self._has(element_to_key(element))
         except (TypeError, ValueError):
             # An invalid element cannot be in the set.
+            check_lookup(self, element)
             return False
 
     def _has(self, key: bytes) -> bool:

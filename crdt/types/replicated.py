@@ -41,6 +41,7 @@ from coterie.crdt.core.keys import after_prefix
 from coterie.crdt.core.mutation_lock import RUN_INLINE, MutationLock, mutator
 from coterie.crdt.core.paths import require_type
 from coterie.crdt.core.schema import TYPES, Schema
+from coterie.crdt.core.usage_warnings import check_comparison
 from coterie.crdt.core.values import Expiring
 
 MAX_UNJOINED_FRAGMENTS = 64
@@ -374,9 +375,9 @@ class Replicated(Schema, ABC):
 
     # Helpers for subclasses.
 
-    def _equals_builtin(self, other: object) -> Any:  # noqa: ARG002
+    def _equals_builtin(self, other: object) -> Any:
         """Return whether the collection `other` has the same contents, or `NotImplemented`."""
-        return NotImplemented
+        return check_comparison(self, other)
 
     def _expiring_payload(self, full_key: bytes, data: bytes, ttl: float | timedelta) -> Expiring:
         """Return a payload that expires in `ttl` seconds, for the next write to `full_key`.

@@ -47,8 +47,14 @@ class Tags(MutableMapping[str, str]):
         set_tags(self._runtime(), tags)
         return result
 
-    def _assign(self, tags: Mapping[str, str]) -> None:
-        """Replace all tags. The copy comes first, because `tags` may be this mapping."""
+    def _assign(self, tags: Mapping[str, str], node: object) -> None:
+        """Replace all tags. The copy comes first, because `tags` may be this mapping.
+
+        `mock.patch.object` takes `vars(node)["tags"]` for the original, and assigns it when the
+        patch ends. That dictionary therefore receives the tags that this call replaces.
+        """
+        vars(node)["tags"].update(self._copy())
+        vars(node)["tags"] = {}
         self._store(checked_tags(tags))
 
     @mutator(if_reentrant=None)

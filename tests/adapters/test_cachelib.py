@@ -240,3 +240,16 @@ def test_override_may_always_pass_other_keys_to_its_bulk_method():
     assert cache.keys() == ["tag tag a"]
     cache.set(str(hash("b")), 2)
     assert cache.get("b") == 2
+
+
+def test_override_deletes_a_tree_of_numbered_keys():
+    class Cache(CoterieCache):
+        def delete(self, key):
+            self.delete_many(*self.get(key))
+            return super().delete(key)
+
+    cache = Cache("tree")
+    keys = ["book" + "/1" * depth for depth in range(5)]
+    cache.set_many({key: keys[depth + 1 : depth + 2] for depth, key in enumerate(keys)})
+    cache.delete("book")
+    assert cache.keys() == []

@@ -14,7 +14,7 @@ Schema = Mapping[str, Any]
 TYPES = {str: "string", int: "integer", float: "number", bool: "boolean"}
 
 COUNT: Schema = {"type": "integer", "minimum": 0, "maximum": 999_999_999}
-DURATION: Schema = {"type": "string", "pattern": r"^[0-9]{1,6}(\.[0-9]{1,3})?(ms|s|m|h)?$"}
+DURATION: Schema = {"type": "string", "pattern": r"^[0-9]{1,6}(\.[0-9]{1,3})?(ms|s|m|h|d)?$"}
 """A duration such as ``30s``."""
 
 ACKS: Schema = {"type": "string", "pattern": "^([1-9][0-9]{0,8}|majority|all)$"}
