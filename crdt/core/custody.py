@@ -14,8 +14,8 @@ class Custody(NamedTuple):
     """The right to spend one row."""
 
     holder: str
-    is_lent: bool = False
-    """Whether the row may return to another member, so that the holder spends it last."""
+    loan: str = ""
+    """The lent replica with which the row may return to another member, if any."""
 
 
 CustodyOf = Callable[[str], Custody]
@@ -25,12 +25,14 @@ CustodyOf = Callable[[str], Custody]
 class Estates:
     """The balances of one counter's rows, grouped by their custody."""
 
-    __slots__ = ("custody_of", "rights", "rows")
+    __slots__ = ("custody_of", "rights", "rows", "totals")
 
     def __init__(self, custody_of: CustodyOf) -> None:
         self.custody_of = custody_of
         self.rows: dict[Custody, dict[str, int]] = {}
         """The balances that are not zero. An overspent row has a negative balance."""
+        self.totals: dict[Custody, int] = {}
+        """The sum of the balances in each custody."""
         self.rights: dict[str, int] = {}
         """The sum of each holder's balances."""
 
@@ -40,6 +42,7 @@ class Estates:
             if amount and type(row) is str:
                 custody = self.custody_of(row)
                 self.rights[custody.holder] = self.rights.get(custody.holder, 0) + sign * amount
+                self.totals[custody] = self.totals.get(custody, 0) + sign * amount
                 balances = self.rows.setdefault(custody, {})
                 balances[row] = balances.get(row, 0) + sign * amount
                 if not balances[row]:
@@ -54,5 +57,10 @@ class Estates:
 
     def held_by(self, holder: str) -> Iterable[tuple[str, int]]:
         """Yield the rows of `holder` with their balances, and the lent rows last."""
-        for is_lent in (False, True):
-            yield from self.rows.get(Custody(holder, is_lent), {}).items()
+        yield from self.rows.get(Custody(holder), {}).items()
+        for custody in self.loans_of(holder):
+            yield from self.rows[custody].items()
+
+    def loans_of(self, holder: str) -> list[Custody]:
+        """Return the custody of each loan that `holder` has received."""
+        return [custody for custody in self.rows if custody.loan and custody.holder == holder]
