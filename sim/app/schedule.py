@@ -72,7 +72,7 @@ class Fault(NamedTuple):
     @classmethod
     def parse(cls, text: object) -> Fault:
         """Return the fault that `text` describes. Raise `SimError` if it describes none."""
-        if isinstance(text, str) and (match := _FAULT.fullmatch(text)):
+        if isinstance(text, str) and (match := _FAULT.fullmatch(" ".join(text.split()))):
             kind, target, at, seconds, block = match.groups()
             if kind in KINDS and re.fullmatch(_TARGETS.get(kind, r"n\d+"), target):
                 return cls(kind, target, float(at), float(seconds), int(block or 1))

@@ -6,6 +6,7 @@ import argparse
 import sys
 from collections.abc import Callable
 from functools import partial
+from io import TextIOWrapper
 from typing import Any
 
 from coterie.sim.cli import diff, replay, report, run, shrink, sweep
@@ -29,6 +30,8 @@ def run_subcommand(
     name: str, handler: Callable[[argparse.Namespace], int], args: argparse.Namespace
 ) -> int:
     """Run a subcommand and return its exit code, which is 2 for invalid arguments."""
+    if isinstance(sys.stdout, TextIOWrapper) and sys.stdout.encoding.lower() != "utf-8":
+        sys.stdout.reconfigure(errors="backslashreplace")
     try:
         return handler(args)
     except SimError as error:

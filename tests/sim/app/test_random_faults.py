@@ -293,3 +293,7 @@ def test_asyncio_timeout_heals_the_block(simulated_cluster):
         assert cluster.running == cluster.names
 
     simulated_cluster(scenario, backend="asyncio")
+
+
+def test_schedule_line_may_have_extra_spaces():
+    assert Fault.parse(" crash n1  at 8 for 2.5 \r\n") == Fault("crash", "n1", 8, 2.5)

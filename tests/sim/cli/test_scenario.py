@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import io
 import json
+from contextlib import redirect_stdout, suppress
 from pathlib import Path
 
 import pytest
@@ -81,7 +83,7 @@ def test_invalid_scenario_prints_one_line(
     assert (code, out) == (2, "")
     assert err.startswith(f"coterie: {path}: ")
     assert sentence in err
-    assert err.endswith("; try: start from examples/scenarios\n")
+    assert err.endswith("; try: coterie sim run --help\n")
     assert err.count("\n") == 1
 
 
@@ -138,3 +140,25 @@ def test_output_names_the_converged_core(
         assert (f"{', '.join(core)} agree; the other members remain" in table) == (len(core) == 2)
         seen.add(len(core))
     assert seen == {2, 3}
+
+
+def test_plan_in_the_help_runs_and_output_survives_ascii(tmp_path, capsys):
+    with suppress(SystemExit):
+        run_cli(capsys, "--help")
+    help_text = capsys.readouterr().out
+    assert help_text.isascii()
+    plan = help_text[help_text.index("nodes = ") :]
+    assert "partition" in plan
+    path = tmp_path / "plan.toml"
+    path.write_text(plan.replace("visits", "Gäste"), encoding="utf-8")
+    with redirect_stdout(io.TextIOWrapper(io.BytesIO(), "ascii")) as output:
+        assert run_cli(capsys, str(path)) == (0, "", "")
+    assert rb"G\xe4ste = 1" in output.buffer.getvalue()
+
+
+def test_advice_for_a_flag_can_be_followed(tmp_path, capsys):
+    path = tmp_path / "plan.toml"
+    assert "add steps that write" in run_cli(capsys, str(path), "--workload")[2]
+    advice = run_cli(capsys, str(path), "--loss", "0.1")[2]
+    path.write_text("seconds = 1\n" + advice.split("; put ")[1].split(" in the file")[0])
+    assert run_cli(capsys, str(path))[0] == 0
