@@ -172,6 +172,7 @@ class SimulatedBlockingNode(BlockingNode):
         super().__init__(config)
         self._runtime.values.locks_reads = True
         self._host = host
+        self._adapter_hosts = run.adapter_hosts
         self._stop_requested = trio.Event()
         self._has_left = trio.Event()
 

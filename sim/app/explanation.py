@@ -47,17 +47,17 @@ def explain(history: History, nodes: int, faults: Faults, error: BaseException) 
     """Return the explanation of a run that has failed with `error`."""
     shown = select(history, nodes, faults, error)
     fault_lines = list(_fault_lines(history, nodes, faults))
-    lines = fault_lines[-MAX_FAULT_LINES:]
+    focus = shown.focus.at if shown.focus else history.ended_at or 0
+    fault_lines.sort(key=lambda line: (abs(line.at - focus), -line.position))
+    lines = fault_lines[:MAX_FAULT_LINES]
     lines += [Line(n.position, n.order, n.at, f"{n.node} {n.text}") for n in shown.notes]
     for write in shown.writes:
         action = describe(write, with_mark=write in shown.marked)
-        if write in shown.guesses and (rival := write.lost_to):
-            action += f" (concurrent with {rival.node} at {rival.at / SECOND:.3f} s)"
         lines.append(Line(write.position, write.order, write.at, f"{write.node} {action}"))
     text = [f"{HEADING}:", *(f"{line.at / SECOND:9.3f} s  {line.text}" for line in sorted(lines))]
     text.append(f"{(history.ended_at or 0) / SECOND:9.3f} s  the run ends")
     text += _basis(shown)
-    text += _omissions(history, shown, len(fault_lines[:-MAX_FAULT_LINES]))
+    text += _omissions(history, shown, len(fault_lines[MAX_FAULT_LINES:]))
     return "\n".join([*text, *_final_values(history, shown)])
 
 
@@ -119,14 +119,12 @@ def _basis(shown: Selection) -> Iterator[str]:
         yield "No write points to a cause: none matches the failing code's last reads or message."
     elif not shown.marked:
         yield "No conflict points to a cause: none was found in the values concerned."
-    if shown.guesses:
-        yield "The concurrent writes above are to values that the application reads elsewhere."
 
 
 def _omissions(history: History, shown: Selection, fault_count: int) -> Iterator[str]:
     writes = history.writes
     counts = {
-        "earlier fault events": fault_count,
+        "other fault events": fault_count,
         "other writes": len(writes) - len(shown.writes),
         "other events": len(list(history.notes)) + history.notes.discarded - len(shown.notes),
     }

@@ -463,7 +463,7 @@ class History(Trace):
                     self.values[name][Place("presence", (topic,))] = each.entries(topic)
 
     def _read_shards(self, running: dict[str, Peer], *, are_all_running: bool) -> None:
-        """Give each node its own or else the latest entry, and mark the writes that none has."""
+        """Give each node the entry that it would read, and mark the writes that none has."""
         for write in self.writes:
             if write.place.kind != "sharded map":
                 continue
@@ -475,7 +475,9 @@ class History(Trace):
             entries = {name: shard.lookup(write.key) for name, shard in shards.items()}
             latest = max(entries.values(), key=itemgetter(0), default=(0, DELETED))
             for name, values in self.values.items():
-                values[write.place] = entries.get(name, latest)[1]
+                reader = running[name].shard_coordinator.reader
+                is_local = reader.get_local(shard_of(write.key), write.key) is not None
+                values[write.place] = (entries[name] if is_local else latest)[1]
             is_held = any(write.dot in shard.seen for shard in shards.values())
             # The disk of a stopped node may have any replica.
             if are_all_running and self.exits and not is_held:

@@ -10,7 +10,6 @@ import asyncio
 import math
 import socket
 import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
@@ -22,17 +21,11 @@ from itertools import count
 from typing import Any, NoReturn, TypeVar
 
 import sniffio
-import trio
 
-from coterie.node.coordination.cache import Flight
 from coterie.node.threaded.base import ThreadedNodeBase
-from coterie.sim.app.stand_ins import replaced
-from coterie.sim.app.world import module_of, thread_state
 from coterie.sim.errors import SimError
 
 T = TypeVar("T")
-
-EVENT_POLL_SECONDS = 0.05
 
 
 class _ThreadState(threading.local):
@@ -102,37 +95,6 @@ def redirections(create_gathering_future: Callable[..., object]) -> Iterator[Non
             backend = import_module("anyio._backends._asyncio")
             redirect(backend.AsyncIOBackend, "run_sync_in_worker_thread", _run_anyio_thread_inline)
             order_sets(backend)
-        yield
-
-
-@contextmanager
-def virtual_event_waits() -> Iterator[None]:
-    """Let `while not stop.wait(5)` and memoized calls take virtual time in a blocking program."""
-    real_wait = threading.Event.wait
-
-    def wait_for_event(event: threading.Event, timeout: float | None = None) -> bool:
-        # The standard library waits for real threads, as in `Thread.start`.
-        package = module_of(sys._getframe(1)).partition(".")[0]
-        if thread_state.wait is None or package in sys.stdlib_module_names:
-            return real_wait(event, timeout)
-        deadline = math.inf if timeout is None else trio.current_time() + timeout
-        while not event.is_set():
-            remaining = max(0.0, deadline - trio.current_time())
-            thread_state.wait(min(remaining, EVENT_POLL_SECONDS))
-            if remaining <= EVENT_POLL_SECONDS:
-                break
-        return event.is_set()
-
-    def wait_for_flight(flight: Flight, timeout: float | None = None) -> Any:
-        # A real wait would keep the query handler that computes the value from ever finishing.
-        while thread_state.wait is not None and not flight.done():
-            thread_state.wait(EVENT_POLL_SECONDS)
-        return Future.result(flight, timeout)
-
-    with (
-        replaced(threading.Event, "wait", wait_for_event),
-        replaced(Flight, "result", wait_for_flight),
-    ):
         yield
 
 

@@ -7,8 +7,9 @@ also in the traceback of an exception that ends the task.
 from __future__ import annotations
 
 import sys
+from itertools import compress
 from traceback import walk_stack, walk_tb
-from types import CodeType
+from types import FrameType
 
 from coterie.node.errors import leaf_exceptions
 from coterie.sim.app.pauses import current_process
@@ -28,8 +29,8 @@ class Reads:
     def __init__(self) -> None:
         self.names: dict[object, None] = {}
         """The names that any task has read."""
-        self._by_task: dict[tuple[int, CodeType], dict[Path, int]] = {}
-        """The time of each read. Keeping the frame itself would keep its node alive."""
+        self._by_task: dict[FrameType, dict[Path, int]] = {}
+        """The time of each read. The key is the frame itself, because Python reuses its `id`."""
         self._of_scenario: dict[Path, int] = {}
 
     def add(self, path: Path, at: int) -> None:
@@ -43,7 +44,7 @@ class Reads:
                 # pytest prints the whole map after an assertion about one key has failed.
                 return
             if module.partition(".")[0] not in LIBRARIES:
-                task = id(frame), frame.f_code
+                task = frame
         if task is not None:
             reads = self._by_task.get(task, {})
             remember(reads, path, at, MAX_READS_PER_TASK)
@@ -51,6 +52,13 @@ class Reads:
             remember(self.names, path[0], None)
             if current_process.get() is None:
                 self._of_scenario = reads
+
+    def forget_finished_tasks(self) -> None:
+        """Release the frames that no task or traceback has, and with them their local variables."""
+        # A frame cannot be weakly referenced. The table and the call account for two references.
+        counts = list(map(sys.getrefcount, self._by_task))
+        if 2 in counts:
+            self._by_task = dict(compress(self._by_task.items(), (count > 2 for count in counts)))
 
     def before(self, error: BaseException) -> dict[Path, int]:
         """Return the paths that the tasks that raised `error` have read, with the latest last."""
@@ -61,5 +69,5 @@ class Reads:
         reads: dict[Path, int] = {}
         for leaf in leaf_exceptions(error):
             for frame, _ in walk_tb(leaf.__traceback__):
-                reads |= self._by_task.get((id(frame), frame.f_code), {})
+                reads |= self._by_task.get(frame, {})
         return reads

@@ -18,7 +18,7 @@ from coterie.crdt.core.values import DELETED
 from coterie.node.errors import leaf_exceptions
 from coterie.sim.app.history import History
 from coterie.sim.app.retention import E
-from coterie.sim.app.writes import AppWrite, Note, Place, group_by, prefixes
+from coterie.sim.app.writes import AppWrite, Note, Path, Place, group_by, prefixes
 from coterie.sim.environment.event_queue import SECOND
 
 MAX_WRITE_LINES = 16
@@ -65,23 +65,15 @@ class Selection:
         self.focus = next(iter(self.writes), None)
         """The write on which the report opens."""
 
-        self.guesses: list[AppWrite] = []
-        """Conflicts in values that other code has read, if the failing code has read none."""
-        if not self.marked and not (reads and related):
-            read = [write for write in latest_first if write.place.names[0] in self._read_names]
-            self.guesses = _removals_first([write for write in read if write.lost_to])[:2]
-            limit = 2 * len(self.guesses) if related else None
-            self.writes += self._choose_writes(read, self.guesses)[:limit]
-        for paths in list(group_by(reversed(reads), itemgetter(0)).values())[:MAX_LISTED_PLACES]:
-            self.writes += islice(
-                (w for w in latest_first if paths[0] in prefixes(w.place.path)), 1
-            )
+        self.writes += _latest_of_each_read_name(latest_first, list(reads))
 
         # The failure itself cancels the calls of all other tasks.
         notes = [n for n in history.notes if (n.place.kind, n.at) != ("cancel", history.ended_at)]
         kinds = group_by(notes, attrgetter("place.kind")).values()
         self.notes = [note for kind in kinds for note in self._choose_notes(kind)]
-        self.writes = list(dict.fromkeys(self.writes)) if self.writes or notes else latest_first[:3]
+        self.writes = (
+            list(dict.fromkeys(self.writes)) if self.writes or notes else _latest(latest_first)
+        )
 
     def _rank(self, place: Place) -> Rank:
         name, *keys = place.path
@@ -102,12 +94,12 @@ class Selection:
         read = {path[0] for path in self.reads}
         # A key alone is weak evidence, because the same user is also a key of "last seen".
         by_key = [place for place, rank in ranks.items() if rank.key_match]
-        related = (
-            [p for p, r in ranks.items() if r.is_named or r.read_order]
-            + [place for place in by_key if place.names[0] in read]
-        ) or [place for place in by_key if place.names[0] in self._read_names]
+        named_or_read = [place for place, rank in ranks.items() if rank.is_named or rank.read_order]
+        key_in_read_name = [place for place in by_key if place.names[0] in read]
+        key_read_elsewhere = [place for place in by_key if place.names[0] in self._read_names]
+        related = named_or_read + key_in_read_name or key_read_elsewhere
         if not related and not read:
-            related = [place for place in ranks if _words(place.names[0]) in self._source]
+            related = _named_in_source(ranks, self._source)
         if not related and not self._read_names:
             related = by_key
         chosen = {}
@@ -119,7 +111,7 @@ class Selection:
         return chosen
 
     def _conflicts(self, related: list[AppWrite]) -> list[AppWrite]:
-        """Return the marked writes that match the message best, with a removal first."""
+        """Return the marked writes that match the message best."""
         marked = [write for write in related if write.is_marked]
         if not marked:
             return []
@@ -127,24 +119,19 @@ class Selection:
         best = [write for write in marked if self._ranks[write.place][:2] == self._ranks[first][:2]]
         if not self._ranks[first].is_named:
             best = [write for write in best if write.place.names[0] == first.names[0]]
-        return _removals_first(best)[:MAX_MARKED_WRITES]
+        return best[:MAX_MARKED_WRITES]
 
     def _choose_writes(self, related: list[AppWrite], conflicts: list[AppWrite]) -> list[AppWrite]:
-        by_place = list(group_by(related, attrgetter("place")).values())
-        by_name = list(group_by(related, lambda write: write.place.names[0]).values())
-        unusual = [write for write in related if write.value is DELETED or write.is_unconfirmed]
+        """Apply the rules in order of priority, until the screen is full."""
         candidates = chain(
             conflicts,
-            [write.lost_to for write in conflicts if write.lost_to],
-            [] if conflicts else unusual[:2],
-            [each[0] for each in by_name[:MAX_LISTED_PLACES] + by_place[:MAX_LISTED_PLACES]],
-            [w for c in conflicts[:1] for w in related if c.batch and w.batch == c.batch][:3],
+            _winners(conflicts),
+            [] if conflicts else _deleted_or_unconfirmed(related),
+            _latest_of_each_place(related),
             *(_start_of_conflict(write, related) for write in conflicts),
             *(_first_before_renewals(write, related) for write in conflicts if write.ttl),
-            unusual[:1],
-            # A mistake that loses no write, such as an oversold counter, shows in these writes.
-            related[:3],
-            islice(_around(related, self._faults), 4 if conflicts else 8),
+            _latest(related),
+            islice(_around_faults(related, self._faults), 4 if conflicts else 8),
         )
         return list(islice(dict.fromkeys(candidates), MAX_WRITE_LINES))
 
@@ -159,14 +146,16 @@ class Selection:
             is_named = any(term in self._headline for term in terms)
             return is_named, any(term in keys for term in terms), any(self._rank(note.place)[1:])
 
-        last = notes[-1:] if notes[0].place.kind == "call" else []
+        last_timeout = notes[-1:] if notes[0].place.kind == "call" else []
         best, notes = max(group_by(notes, rank).items())
-        before = [note for note in notes if focus and note.order < focus.order]
-        before.sort(key=lambda note: focus is not None and note.node == focus.node)
+        before_focus = [note for note in notes if focus and note.order < focus.order]
+        before_focus.sort(key=lambda note: focus is not None and note.node == focus.node)
         by_node = group_by(reversed(notes), attrgetter("node")).values()
-        latest = _interleave(own[:2] for own in by_node)
+        latest_of_each_node = _interleave(own[:2] for own in by_node)
         after_fault = [note for note in notes if self._faults and note.position > self._faults[-1]]
-        candidates = chain(before[-2:], last, latest, after_fault[:2], reversed(notes))
+        candidates = chain(
+            before_focus[-2:], last_timeout, latest_of_each_node, after_fault[:2], reversed(notes)
+        )
         is_background = self.marked and not any(best) and notes[0].place.kind != "leader"
         return list(islice(dict.fromkeys(candidates), 2 if is_background else MAX_NOTES_PER_KIND))
 
@@ -190,11 +179,40 @@ def _words(text: object) -> str:
     return f" {' '.join(word.removesuffix('s') if len(word) > 3 else word for word in words)} "
 
 
-def _removals_first(conflicts: list[AppWrite]) -> list[AppWrite]:
-    """Move one removal to the front, preferably a removal that a concurrent write has undone."""
-    removals = [write for write in conflicts if write.value is DELETED]
-    undone = [write for write in removals if write.lost_to and write.lost_to.value is not DELETED]
-    return list(dict.fromkeys((undone or removals)[:1] + conflicts))
+# The rules. Their lists of writes begin with the best rank, and then with the latest write.
+
+
+def _named_in_source(places: Iterable[Place], source: str) -> list[Place]:
+    """Return the places that the failed line names, as in `assert orders == 3`."""
+    return [place for place in places if _words(place.names[0]) in source]
+
+
+def _winners(conflicts: list[AppWrite]) -> list[AppWrite]:
+    """Return the other half of each lost update."""
+    return [write.lost_to for write in conflicts if write.lost_to]
+
+
+def _deleted_or_unconfirmed(writes: list[AppWrite]) -> list[AppWrite]:
+    """Return two writes that can do harm without a conflict, such as a premature cleanup."""
+    return [write for write in writes if write.value is DELETED or write.is_unconfirmed][:2]
+
+
+def _latest(writes: list[AppWrite]) -> list[AppWrite]:
+    """Return the writes that show a mistake without a loss, such as an oversold counter."""
+    return writes[:3]
+
+
+def _latest_of_each_place(writes: list[AppWrite]) -> list[AppWrite]:
+    """Return the writes behind the final values, such as the fields of a deleted account."""
+    by_name = list(group_by(writes, lambda write: write.place.names[0]).values())
+    by_place = list(group_by(writes, attrgetter("place")).values())
+    return [each[0] for each in by_name[:MAX_LISTED_PLACES] + by_place[:MAX_LISTED_PLACES]]
+
+
+def _latest_of_each_read_name(writes: list[AppWrite], reads: list[Path]) -> Iterator[AppWrite]:
+    """Yield the latest write to what the failing task last read under each name, however early."""
+    for paths in list(group_by(reversed(reads), itemgetter(0)).values())[:MAX_LISTED_PLACES]:
+        yield from islice((write for write in writes if paths[0] in prefixes(write.place.path)), 1)
 
 
 def _start_of_conflict(write: AppWrite, writes: list[AppWrite]) -> list[AppWrite]:
@@ -215,7 +233,7 @@ def _first_before_renewals(write: AppWrite, writes: list[AppWrite]) -> list[AppW
     return sorted((w for w in own if not winner.has_seen(w)), key=attrgetter("order"))[:1]
 
 
-def _around(writes: list[AppWrite], faults: list[int]) -> Iterator[AppWrite]:
+def _around_faults(writes: list[AppWrite], faults: list[int]) -> Iterator[AppWrite]:
     """Yield each node's writes before and after each of `faults`, the nearest first."""
     series: list[Iterable[AppWrite]] = []
     by_node = group_by(sorted(writes, key=attrgetter("order")), attrgetter("node"))

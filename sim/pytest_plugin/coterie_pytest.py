@@ -48,6 +48,7 @@ SUGGESTED_SEED_COUNT = 100
 SEED_OF_TEST: pytest.StashKey[int] = pytest.StashKey()
 SUPERVISOR: pytest.StashKey[Supervisor] = pytest.StashKey()
 IS_REPEATED: pytest.StashKey[bool] = pytest.StashKey()
+SHRUNK_TESTS: pytest.StashKey[set[str]] = pytest.StashKey()
 
 
 class SimulatedClusters:
@@ -236,10 +237,18 @@ def _explain(item: pytest.Item, attempt: Attempt) -> Any:
 
     lines = []
     can_shrink = attempt.run and attempt.run.block_count and attempt.run.schedule is None
+    is_interrupted = attempt.run and attempt.run.signals.error is not None
+    shrunk = item.config.stash.setdefault(SHRUNK_TESTS, set())
+    test = item.nodeid.replace(f"seed={item.stash.get(SEED_OF_TEST, None)}", "", 1)
     if can_shrink and item.config.getoption("usepdb", default=False):
         # The debugger opens the original failure, whose fixtures a repetition would close.
         lines.append("The schedule was not shrunk, so that --pdb opens this run.")
+    elif can_shrink and (is_interrupted or "from pytest-timeout" in repr(attempt.error)):
+        lines.append("The schedule was not shrunk, because the test has timed out.")
+    elif can_shrink and test in shrunk:
+        lines.append(f"Only the first failing seed is shrunk. For this one, run: {_command(item)}")
     elif can_shrink:
+        shrunk.add(test)
         # pytest-timeout could end the session during the attempts, which have their own limit.
         if cancel_timeout := getattr(item, "cancel_timeout", None):
             cancel_timeout()

@@ -1,16 +1,19 @@
 """Programs for `BlockingNode` run in virtual time."""
 
+import queue
 import threading
 import time
+from concurrent import futures
 from contextlib import suppress
 from uuid import uuid4
 
 import pytest
 import trio
 
+from coterie.crdt import UsageWarning
 from coterie.node import BlockingNode, Config, Node, NodeClosed
 from coterie.sim import SimError, SimTimeout
-from coterie.sim.app import SimulatedCluster, run
+from coterie.sim.app import SimulatedCluster, run, threads
 
 
 async def idle(_):
@@ -232,3 +235,92 @@ def test_unsuitable_program_is_rejected(program, message):
     with pytest.raises(ExceptionGroup) as caught:
         simulate(program)
     assert caught.group_contains(SimError, match=message)
+
+
+def wait_for_condition(timeout):
+    condition = threading.Condition()
+    with condition:
+        condition.wait_for(lambda: False, timeout)
+
+
+@pytest.mark.parametrize(
+    "wait",
+    [
+        wait_for_condition,
+        queue.Queue().get,
+        threading.Semaphore(0).acquire,
+        futures.Future().result,
+        lambda timeout: futures.wait([futures.Future()], timeout),
+    ],
+)
+def test_waits_of_threading_are_virtual(wait):
+    waited = []
+
+    def program(node):
+        start = time.monotonic()
+        with suppress(queue.Empty, TimeoutError):
+            wait(timeout=7)
+        waited.append(time.monotonic() - start)
+
+    simulate(program)
+    assert waited == [pytest.approx(7)]
+
+
+def test_queue_wakes_a_program_beside_a_thread_that_never_answers(monkeypatch):
+    inbox = queue.Queue()
+    lock = threading.Lock()
+
+    def program(node):
+        threading.Thread(target=lock.acquire).start()
+        while True:
+            node.set("done").add(inbox.get())
+
+    async def scenario(cluster):
+        await trio.sleep(1)
+        inbox.put("job")
+        await cluster.until(lambda: "job" in cluster["n0"].set("done"), 1)
+
+    monkeypatch.setattr(threads, "MAX_BLOCKED_SECONDS", 0.01)
+    with lock, pytest.warns(UsageWarning, match="thread"):
+        simulate(program, scenario)
+
+
+def test_result_of_a_real_thread_takes_no_virtual_time_and_does_not_warn():
+    waited = []
+
+    def program(node):
+        start = time.monotonic()
+        pool.submit(time.sleep, 0.02).result(20)
+        list(futures.as_completed([pool.submit(time.sleep, 0.02)]))
+        results = queue.Queue()
+        pool.submit(results.put, 1)
+        results.get()
+        threading.Timer(0.02, results.put, [1]).start()
+        results.get(timeout=20)
+        timer = threading.Timer(60, print)
+        timer.start()
+        timer.cancel()
+        waited.append(time.monotonic() - start)
+
+    with futures.ThreadPoolExecutor() as pool:
+        simulate(program)
+    assert waited == [0]
+
+
+@pytest.mark.parametrize("has_cleanup", [False, True])
+def test_waiting_timer_is_reported(has_cleanup):
+    timer = threading.Timer(20, print)
+    timer.name = "billing"
+
+    def program(node):
+        timer.start()
+        if has_cleanup:
+            try:
+                time.sleep(100)
+            finally:
+                timer.cancel()
+
+    with pytest.warns(UsageWarning, match="thread.*'billing'") as caught:
+        simulate(program)
+    timer.cancel()
+    assert [warning.filename for warning in caught] == [__file__]

@@ -485,3 +485,58 @@ def test_second_holder_of_a_lease_is_shown_when_it_takes_the_lease():
         await heal(cluster)
 
     assert "13.500 s n1 locks['report'] = 'n1' (ttl 3 s)" in explanation(scenario)
+
+
+def test_finished_tasks_keep_neither_their_reads_nor_their_variables():
+    variables = weakref.WeakSet()
+
+    async def handle(node, is_valid):
+        assert is_valid
+        variable = asyncio.Event()
+        variables.add(variable)
+        node.map("prices").get("tea")
+
+    async def main():
+        async with SimulatedCluster(1) as cluster, trio.open_nursery() as nursery:
+            for is_valid in [True] * 80 + [False]:
+                nursery.start_soon(handle, cluster["n0"], is_valid)
+                await trio.sleep(0.1)
+
+    with pytest.raises(ExceptionGroup) as caught:
+        run(main)
+    assert "prices" not in caught.value.__notes__[-1]
+    assert not variables
+
+
+def test_readable_sharded_entry_is_not_called_missing():
+    async def scenario(cluster):
+        for key in "abcdefgh":
+            await cluster["n0"].sharded("orders").put(key, "paid")
+        await trio.sleep(2)
+        cluster.crash("n1")
+        await cluster.restart("n1", lose_disk=True)
+        await cluster.converged(60)
+        assert len(await cluster["n1"].sharded("orders").get_many(list("abcdefgh"))) == 8
+
+    assert "The running nodes (n0 n1 n2) differ on no value." in explanation(scenario, "orders")
+
+
+def test_faults_nearest_to_the_chosen_write_are_listed():
+    async def scenario(cluster):
+        await conflict(cluster, ("plans", "ann"))
+        for _ in range(8):
+            await heal(cluster)
+            cluster.partition({"n2"})
+
+    assert "10.000 s * partition: n0 | n1 n2" in explanation(scenario, "plans")
+
+
+def test_premature_cleanup_is_shown_among_later_writes():
+    async def scenario(cluster):
+        files = cluster["n0"].map("files")
+        files["logo"] = 1
+        del files["logo"]
+        for number in range(20):
+            files[f"photo{number}"] = 1
+
+    assert "10.000 s n0 deletes files['logo']" in explanation(scenario, "a file is gone")

@@ -103,7 +103,29 @@ def test_failed_test_is_shrunk_with_new_fixtures_and_its_mark_repeats_it(tmp_pat
 def test_parallel_workers_shrink_and_explain(tmp_path):
     output = run_suite(tmp_path, LOST_UPDATE, "-n2", "--tb=line", "--sim-seed", "0:2")
     assert "2 failed, 2 passed" in output
+    # One worker may get both seeds.
+    assert output.count("@pytest.mark.sim_seed(") + output.count("Only the first failing") == 2
+
+
+def test_only_the_first_seed_is_shrunk_and_a_timeout_is_not(tmp_path):
+    text = """
+import pytest, signal, trio
+
+@pytest.mark.parametrize("kind", ["first", "second", "timeout"])
+def test_fails(simulated_cluster, kind):
+    async def scenario(cluster):
+        async with cluster.random_faults("pause"):
+            assert kind == "timeout"
+            signal.raise_signal(signal.SIGALRM)
+    signal.signal(signal.SIGALRM, lambda *_: pytest.fail("too slow"))
+    simulated_cluster(scenario, nodes=1)
+"""
+    output = run_suite(tmp_path, text, "--sim-seed", "0:2")
+    assert "6 failed" in output
+    assert output.count("What happened") == 6
     assert output.count("@pytest.mark.sim_seed(") == 2
+    assert output.count("Only the first failing seed") == 2
+    assert output.count("the test has timed out") == 2
 
 
 FAILURES = """
