@@ -9,7 +9,7 @@ from contextlib import suppress
 from enum import Enum
 from typing import Any
 
-LIBRARY_MODULES = ("coterie.", "collections.abc", "_collections_abc")
+LIBRARY_MODULES = ("coterie.", "coterie_pytest", "collections.abc", "_collections_abc")
 """A warning skips the frames of these modules. `Mapping.get` calls `__getitem__`, for example."""
 
 
