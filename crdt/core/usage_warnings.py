@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sys
-import warnings
 from collections.abc import Container
 from contextlib import suppress
 from enum import Enum
+from sys import _getframe
 from typing import Any
+from warnings import warn
 
 LIBRARY_MODULES = ("coterie.", "coterie_pytest", "collections.abc", "_collections_abc")
 """A warning skips the frames of these modules. `Mapping.get` calls `__getitem__`, for example."""
@@ -19,12 +19,12 @@ class UsageWarning(UserWarning):
 
 def warn_at_caller(message: str, category: type[Warning] = UsageWarning) -> None:
     """Issue a warning that points to the application's line."""
-    frame = sys._getframe()
+    frame = _getframe()
     level = 1
     while frame.f_back and frame.f_globals.get("__name__", "").startswith(LIBRARY_MODULES):
         frame = frame.f_back
         level += 1
-    warnings.warn(message, category, stacklevel=level)
+    warn(message, category, stacklevel=level)
 
 
 # The checks below suppress every error of their own reads, because the checked call has none.

@@ -26,6 +26,11 @@ the lock and setting the variable. This is a `methodcaller` because every write 
 """
 
 
+def is_awaiting_notification(condition: Any, waiter: object) -> bool:
+    """Return whether the lock `waiter` of a `threading.Condition` has yet to be notified."""
+    return waiter in condition._waiters
+
+
 def protect_weakref_callbacks() -> None:
     """Make trio defer Ctrl-C while a weak collection removes a dead reference.
 

@@ -20,6 +20,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import trio
 
+from coterie.node.concurrency.private_apis import is_awaiting_notification
 from coterie.sim.app.pauses import current_process
 from coterie.sim.app.stand_ins import replaced
 from coterie.sim.app.worker_threads import MAX_BLOCKED_SECONDS
@@ -175,7 +176,6 @@ def _is_busy(thread: threading.Thread) -> bool:
     if frame.f_code.co_qualname != "Condition.wait":
         return True
     wait = frame.f_locals
-    # `notify` removes the lock from this private list of `Condition` before the thread wakes.
-    is_notified = wait.get("waiter") not in vars(wait["self"])["_waiters"]
+    is_notified = not is_awaiting_notification(wait["self"], wait.get("waiter"))
     is_short = wait["timeout"] is not None and wait["timeout"] < MAX_BLOCKED_SECONDS
     return is_notified or (is_short and module_of(frame.f_back or frame) != "queue")
