@@ -26,7 +26,7 @@ CHANGES: dict[str, Any] = {
     "tags": (("role", "web"),),
     "tags_hash": bytes(16),
     "oldest": 1,
-    "newest": 9,
+    "newest": 99,
     "extensions": b"more",
     "signature": bytes(64),
 }

@@ -12,7 +12,7 @@ def test_valid_duration_is_parsed(text: str, length: float) -> None:
     assert duration_seconds(text) == length
 
 
-@pytest.mark.parametrize("text", ["", "s", "-1s", "1d", "1e3", "nan", "inf", "1 s", "9" * 400])
+@pytest.mark.parametrize("text", ["", "s", "-1s", "1y", "1e3", "nan", "inf", "1 s", "9" * 400])
 def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="not a valid duration"):
         duration_seconds(text)

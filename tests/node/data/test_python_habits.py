@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 
 import coterie
 from coterie import AsyncioNode, BlockingNode, Node
-from coterie.crdt import CrdtError, Delta, LWWMap, ORSet
+from coterie.crdt import CrdtError, Delta, LWWMap, ORSet, UsageWarning
 from coterie.crdt.store.store import INTERNAL
 from coterie.gossip.coordination.ownership import _key_hash
 from tests.node.trio_nodes import config
@@ -220,7 +220,8 @@ def test_ormap_reads_like_a_dict(node):
 @pytest.mark.needs_packages("pydantic")
 def test_counters_and_registers_are_always_true(node):
     node.register("r").set(False)
-    assert all([node.counter("c"), node.register("r"), node.register("r", type=bool)])
+    with pytest.warns(UsageWarning):
+        assert all([node.counter("c"), node.register("r"), node.register("r", type=bool)])
 
 
 def test_enum_members_are_stored_as_their_values(node):
