@@ -91,6 +91,8 @@ def _list_handlers() -> list[tuple[int, Any]]:
 
 def _is_interruptible(frame: FrameType | None) -> bool:
     """Return whether an exception in `frame` leaves the schedulers able to unwind their tasks."""
+    if frame is not None and frame.f_code.co_qualname == "Waiter._wait_for_threads":
+        return True
     if frame is None or module_of(frame).startswith(
         ("asyncio.", "contextlib", "coterie.", "trio.")
     ):

@@ -30,6 +30,9 @@ VIRTUAL_POLL_SECONDS = 0.05
 REAL_POLL_SECONDS = 0.002
 THREAD_EXIT_SECONDS = 0.2
 
+MAX_RESULT_SECONDS = 60.0
+"""How long a single wait can hold the clock for a thread that a program has started."""
+
 POOL_LOOPS = {
     ("concurrent.futures.thread", "_worker"),
     ("trio._core._thread_cache", "_work"),
@@ -41,6 +44,16 @@ _jobs: WeakSet[Future[Any]] = WeakSet()
 
 _wasted_seconds: WeakKeyDictionary[object, float] = WeakKeyDictionary()
 """For each busy thread or job, the real time that programs have waited without a result."""
+
+
+class _Family:
+    """A program's thread and its descendants, such as a timer that starts the next timer."""
+
+    def __init__(self, host: object) -> None:
+        self.host = host
+
+
+_families: WeakKeyDictionary[threading.Thread, _Family] = WeakKeyDictionary()
 
 
 class ProgramThreads:
@@ -57,9 +70,13 @@ class ProgramThreads:
         real_start = threading.Thread.start
 
         def start(thread: threading.Thread) -> None:
+            family = _families.get(threading.current_thread())
+            if family is None and (host := current_process.get()) is not None:
+                family = _Family(host)
+            if family is not None:
+                _families[thread] = family
+                self._by_host.setdefault(family.host, []).append(thread)
             real_start(thread)
-            if (host := current_process.get()) is not None:
-                self._by_host.setdefault(host, []).append(thread)
 
         with replaced(threading.Thread, "start", start):
             yield
@@ -67,12 +84,13 @@ class ProgramThreads:
     def on_program_end(self, host: object) -> None:
         """Note the threads of `host` that have not finished their work."""
         deadline = monotonic() + THREAD_EXIT_SECONDS
-        for thread in self._by_host.pop(host, ()):
+        for thread in self._by_host.get(host, ()):
             # A thread that has just been told to stop needs a moment.
             while _is_busy(thread) and monotonic() < deadline:
                 thread.join(REAL_POLL_SECONDS)
             if _find_frame(thread) is not None:
                 self.left_waiting.append(thread.name)
+        self._by_host.pop(host, None)
 
 
 class Waiter:
@@ -99,12 +117,21 @@ class Waiter:
     def _wait_for_threads(self, timeout: float) -> None:
         """Hold the virtual clock while a real thread may be about to release the lock."""
         start = monotonic()
+        own_limit = max(MAX_BLOCKED_SECONDS, min(timeout, MAX_RESULT_SECONDS))
         while True:
             waited = monotonic() - start
             busy: list[object] = [job for job in _jobs if not job.done()]
-            busy += [thread for thread in threading.enumerate() if _is_busy(thread)]
+            busy += [
+                _families.get(thread, thread)
+                for thread in threading.enumerate()
+                if _is_busy(thread, own_limit if thread in _families else 0)
+            ]
             wasted = {each: _wasted_seconds.get(each, 0) + waited for each in busy}
-            if waited >= timeout or min(wasted.values(), default=math.inf) >= MAX_BLOCKED_SECONDS:
+            may_deliver = any(
+                seconds < (own_limit if isinstance(each, _Family) else MAX_BLOCKED_SECONDS)
+                for each, seconds in wasted.items()
+            )
+            if waited >= timeout or not may_deliver:
                 _wasted_seconds.clear()
                 _wasted_seconds.update(wasted)
                 return
@@ -169,13 +196,18 @@ def _find_frame(thread: threading.Thread) -> FrameType | None:
     return None if (module_of(frame), frame.f_code.co_name) in POOL_LOOPS else frame
 
 
-def _is_busy(thread: threading.Thread) -> bool:
-    """Return whether `thread` is another thread that may soon act without being woken."""
+def _is_busy(thread: threading.Thread, within: float = 0) -> bool:
+    """Return whether `thread` is another thread that may soon act without being woken.
+
+    That includes any wait with a timeout of less than `within` seconds.
+    """
     if thread is threading.current_thread() or (frame := _find_frame(thread)) is None:
         return False
     if frame.f_code.co_qualname != "Condition.wait":
         return True
     wait = frame.f_locals
     is_notified = not is_awaiting_notification(wait["self"], wait.get("waiter"))
-    is_short = wait["timeout"] is not None and wait["timeout"] < MAX_BLOCKED_SECONDS
-    return is_notified or (is_short and module_of(frame.f_back or frame) != "queue")
+    # Otherwise, a thread that polls a queue counts as idle.
+    if module_of(frame.f_back or frame) != "queue":
+        within = max(within, MAX_BLOCKED_SECONDS)
+    return is_notified or (wait["timeout"] is not None and wait["timeout"] < within)

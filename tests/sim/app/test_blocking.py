@@ -280,6 +280,7 @@ def test_queue_wakes_a_program_beside_a_thread_that_never_answers(monkeypatch):
         inbox.put("job")
         await cluster.until(lambda: "job" in cluster["n0"].set("done"), 1)
 
+    monkeypatch.setattr(threads, "MAX_RESULT_SECONDS", 0.1)
     monkeypatch.setattr(threads, "MAX_BLOCKED_SECONDS", 0.01)
     with lock, pytest.warns(UsageWarning, match="thread"):
         simulate(program, scenario)
@@ -324,3 +325,36 @@ def test_waiting_timer_is_reported(has_cleanup):
         simulate(program)
     timer.cancel()
     assert [warning.filename for warning in caught] == [__file__]
+
+
+def test_program_gets_the_slow_result_of_its_polling_thread(monkeypatch):
+    monkeypatch.setattr(threads, "MAX_BLOCKED_SECONDS", 0.01)
+    outbox = queue.Queue()
+    results = []
+
+    def collect():
+        with suppress(queue.Empty):
+            queue.Queue().get(timeout=0.5)
+        outbox.put("batch")
+
+    def program(_):
+        threading.Thread(target=collect).start()
+        results.append(outbox.get(timeout=10))
+
+    simulate(program)
+    assert results == ["batch"]
+
+
+def test_timer_that_a_thread_of_the_program_starts_is_reported():
+    timer = threading.Timer(600, print)
+
+    def program(_):
+        starter = threading.Thread(target=timer.start)
+        starter.start()
+        starter.join()
+
+    try:
+        with pytest.warns(UsageWarning, match=timer.name):
+            simulate(program)
+    finally:
+        timer.cancel()
