@@ -9,7 +9,6 @@ from functools import partial
 from hashlib import blake2b
 
 import trio
-from coterie.node.local_group.shared_data_dir import TOP_LEVEL
 
 from coterie import gossip
 from coterie.crdt import CrdtError
@@ -23,6 +22,7 @@ from coterie.node.configuration.key_derivation import as_key, cluster_key
 from coterie.node.context import NodeContext
 from coterie.node.errors import StartError
 from coterie.node.local_group.group import LocalGroup
+from coterie.node.local_group.shared_data_dir import TOP_LEVEL
 from coterie.node.logs.events import log_event
 from coterie.node.startup.options import StartOptions
 from coterie.node.startup.resources import Resources
