@@ -143,7 +143,10 @@ assert coterie.node.grpc.stubs is coterie.agent.grpc.stubs, coterie.node.grpc.st
 print(values.__name__, values.__spec__.name)
 """
     assert run(site, program, tmp_path) == "coterie.agent.grpc.values coterie.agent.grpc.values"
-    assert (site / "coterie/node/grpc/coterie.proto").read_text().startswith("// ")
+    schema = (site / "coterie/agent/grpc/coterie.proto").read_text()
+    assert schema.startswith("// ")
+    # The released path is a copy, because a link does not survive in every archive or checkout.
+    assert (site / "coterie/node/grpc/coterie.proto").read_text() == schema
 
 
 @pytest.mark.parametrize("theirs", ["sim/__init__.py", "sim.py", "sim/model.py"])

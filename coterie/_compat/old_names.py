@@ -188,8 +188,8 @@ MOVED = {
     "coterie.old_pickles": "coterie._compat.old_pickles",
     "coterie.sim.command": "coterie.sim.cli.command",
 }
-"""The current path of each moved module. Importing this module installs the finder. A wheel also
-has `node/grpc/coterie.proto`, because users generate clients from that file.
+"""The current path of each moved module. Importing this module installs the finder. A copy remains
+at `node/grpc/coterie.proto`, because users generate clients from that file.
 """
 
 FORMER_MODULES = {
