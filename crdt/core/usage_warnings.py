@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Collection, Container
 from contextlib import suppress
 from enum import Enum
 from sys import _getframe
@@ -11,6 +11,9 @@ from warnings import warn
 
 LIBRARY_MODULES = ("coterie.", "coterie_pytest", "collections.abc", "_collections_abc")
 """A warning skips the frames of these modules. `Mapping.get` calls `__getitem__`, for example."""
+
+MAX_CHECKED_ITEMS = 16
+"""A lookup by a longer collection is not checked."""
 
 
 class UsageWarning(UserWarning):
@@ -47,7 +50,8 @@ def check_comparison(handle: Any, other: object) -> Any:
     with suppress(Exception):
         value = handle.value
         # A matcher such as `mock.ANY` equals the handle as well.
-        is_misleading = isinstance(other, (type(value), int, float, str)) and bool(value == other)
+        is_plain = isinstance(other, (type(value), str)) or hasattr(type(other), "__float__")
+        is_misleading = is_plain and bool(value == other)
     if is_misleading:
         kind = type(handle).__name__
         warn_at_caller(f"this {kind} never equals its plain value; try: compare its `.value`")
@@ -56,16 +60,34 @@ def check_comparison(handle: Any, other: object) -> Any:
 
 def check_lookup(collection: Container[Any], key: Any) -> None:
     """Warn if `collection`, which cannot hold `key`, has the form of `key` that errors suggest."""
-    if isinstance(key, str | bytes):
-        return
     remedy = ""
     with suppress(Exception):
+        if isinstance(key, str | bytes) or _is_costly_to_format(key):
+            return
         if str(key) in collection:
             remedy = "str(key)"
         elif hasattr(key, "isoformat") and key.isoformat() in collection:
             remedy = "key.isoformat()"
         elif isinstance(key, Enum) and key.value in collection:
             remedy = "key.value"
+        elif isinstance(key, tuple):
+            plain = tuple(map(_plain_form, key))
+            if plain != key and plain in collection:
+                remedy = "a tuple with str(item) for each unsupported item"
     if remedy:
         problem = f"a lookup by {type(key).__name__} finds nothing, but its plain form is stored"
         warn_at_caller(f"{problem}; try: look up {remedy}")
+
+
+def _is_costly_to_format(key: object) -> bool:
+    """Return whether `key` is long or nested. Shared lists can have an exponentially long text."""
+    if not isinstance(key, Collection) or isinstance(key, Enum):
+        return False
+    items = key.values() if isinstance(key, dict) else key
+    return len(key) > MAX_CHECKED_ITEMS or any(
+        isinstance(item, Collection) and not isinstance(item, str | bytes) for item in items
+    )
+
+
+def _plain_form(item: object) -> object:
+    return item if isinstance(item, str | bytes | int | float | None) else str(item)

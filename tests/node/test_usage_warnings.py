@@ -2,6 +2,7 @@
 
 import socket
 from datetime import date
+from decimal import Decimal
 from unittest import mock
 from uuid import UUID
 
@@ -23,6 +24,7 @@ def node():
         node.register("off").set(value=False)
         node.counter("three").increment(3)
         node.set("revoked").update([str(TOKEN), DAY.isoformat()])
+        node.set("grants").add((str(TOKEN), 7))
         node.map("users")["42"] = 1
         node.ormap("carts").counter("42").increment()
         node.presence("room").add(str(TOKEN))
@@ -39,6 +41,8 @@ def node():
         (lambda node: bool(node.bounded("sold out")), True),
         (lambda node: node.counter("three") == 3, False),
         (lambda node: node.counter("three") != 3.0, True),
+        (lambda node: node.counter("three") == Decimal(3), False),
+        (lambda node: (TOKEN, 7) in node.set("grants"), False),
         (lambda node: node.flag("disabled") == 0, False),
         (lambda node: node.register("off", type=bool) == 0, False),
         (lambda node: TOKEN in node.set("revoked"), False),
@@ -66,6 +70,7 @@ def test_right_results_do_not_warn(node):
     assert counter == mock.ANY
     assert int(counter) == 3
     assert node.map("users").get(43) is None
+    assert node.map("users").get((4, 2)) is None
     assert "x" * 100_000 not in node.set("revoked")
 
 
