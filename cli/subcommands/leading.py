@@ -214,8 +214,8 @@ class Candidacy:
                     else:
                         leader = agent.get(*self._path)
             except AgentUnreachableError as error:
-                # Another member may be elected at any moment.
-                return error
+                # Another member may be elected at any moment, even if the renewal was applied.
+                return NodeError(f"cannot reach {agent.agent}", why=error.why)
             except NodeError as error:
                 # The error may be transient, for example while the token file is being rewritten.
                 if time.monotonic() > deadline:
