@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from queue import SimpleQueue
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
@@ -50,7 +51,7 @@ def replaced(owner: object, name: str, value: object) -> Iterator[None]:
 
 @contextmanager
 def replaced_everywhere(stand_ins: Mapping[Any, Callable[..., Any]]) -> Iterator[None]:
-    """Replace each built-in function among the keys of `stand_ins` during the block."""
+    """Replace each built-in function or class among the keys of `stand_ins` during the block."""
 
     def substitute(value: Any) -> Any:
         return stand_ins.get(value, value) if _is_replaceable(value) else value
@@ -84,15 +85,15 @@ def _scan(owner: object) -> Iterator[Reference]:
     """Yield the references in a module or a class."""
     # `isinstance` would evaluate lazy proxies, such as Django's settings.
     for name, value in list(vars(owner).items()):
-        if type(value) is FunctionType:
+        if _is_replaceable(value):
+            yield Reference(owner, name)
+        elif type(value) is FunctionType:
             yield from _scan_function(value)
         elif type(value) in (classmethod, staticmethod) and type(value.__func__) is FunctionType:
             yield from _scan_function(value.__func__)
         elif type(owner) is ModuleType and issubclass(type(value), type):
             if vars(value).get("__module__") == owner.__name__:
                 yield from _scan(value)
-        elif _is_replaceable(value):
-            yield Reference(owner, name)
         # The name counts too, because freezegun may have replaced the function for now.
         if type(owner) is ModuleType and name in REPLACEABLE_NAMES:
             yield Reference(owner, name)
@@ -112,4 +113,6 @@ def _scan_function(function: FunctionType) -> Iterator[Reference]:
 
 
 def _is_replaceable(value: object) -> bool:
+    if value is SimpleQueue:
+        return True
     return type(value) is BuiltinFunctionType and value.__name__ in REPLACEABLE_NAMES

@@ -13,6 +13,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
+from queue import SimpleQueue
 from time import monotonic
 from types import FrameType
 from typing import Any
@@ -22,7 +23,7 @@ import trio
 
 from coterie.node.concurrency.private_apis import is_awaiting_notification
 from coterie.sim.app.pauses import current_process
-from coterie.sim.app.stand_ins import replaced
+from coterie.sim.app.stand_ins import UNCHANGED_PACKAGES, replaced, replaced_everywhere
 from coterie.sim.app.worker_threads import MAX_BLOCKED_SECONDS
 from coterie.sim.app.world import module_of, thread_state
 
@@ -140,6 +141,18 @@ class Waiter:
                 return
 
 
+class VirtualSimpleQueue(queue.Queue[Any]):
+    """Replaces `SimpleQueue` for the application, because that class waits in C code."""
+
+    def __new__(cls, *_args: object, **_kwargs: object) -> Any:
+        """Return a real `SimpleQueue` outside a run, and for the pools of libraries."""
+        package = module_of(sys._getframe(1)).partition(".")[0]
+        is_real = thread_state.world is None or package in UNCHANGED_PACKAGES | {"trio"}
+        if is_real and cls is VirtualSimpleQueue:
+            return SimpleQueue()
+        return super().__new__(cls)
+
+
 @contextmanager
 def virtual_waits() -> Iterator[None]:
     """Let `Condition.wait`, and the timeouts around it, take virtual time in blocking programs."""
@@ -168,6 +181,8 @@ def virtual_waits() -> Iterator[None]:
         replaced(threading, "_allocate_lock", allocate_lock),
         replaced(threading, "_time", read_clock),
         replaced(queue, "time", read_clock),
+        replaced(queue, "SimpleQueue", VirtualSimpleQueue),
+        replaced_everywhere({SimpleQueue: VirtualSimpleQueue}),
     ):
         yield
 

@@ -5,6 +5,7 @@ import threading
 import time
 from concurrent import futures
 from contextlib import suppress
+from queue import SimpleQueue
 from uuid import uuid4
 
 import pytest
@@ -264,6 +265,20 @@ def test_waits_of_threading_are_virtual(wait):
 
     simulate(program)
     assert waited == [pytest.approx(7)]
+
+
+def test_simple_queue_waits_in_virtual_time():
+    waited = []
+
+    def program(node):
+        start = time.monotonic()
+        for inbox in (queue.SimpleQueue(), SimpleQueue[int]()):
+            with suppress(queue.Empty):
+                inbox.get(timeout=3)
+        waited.append(time.monotonic() - start)
+
+    simulate(program)
+    assert waited == [pytest.approx(6)]
 
 
 def test_queue_wakes_a_program_beside_a_thread_that_never_answers(monkeypatch):
