@@ -235,7 +235,12 @@ class CausalContext:
 
     def beyond(self, other: CausalContext) -> Iterator[Span]:
         """Yield the set difference `self - other` as spans, sorted by replica and counter."""
-        for replica in self._replicas(other._baseline):
+        if self._baseline is other._baseline and not self._early:
+            # Two members differ in few of their many replicas.
+            replicas = sorted(dict(_differing(self._vector, other._vector)))
+        else:
+            replicas = self._replicas(other._baseline)
+        for replica in replicas:
             # Fast path: almost always, neither side has gaps.
             if replica not in self._early and replica not in other._early:
                 known = other.seen(replica)

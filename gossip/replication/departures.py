@@ -18,8 +18,14 @@ from collections.abc import Callable, Collection
 from coterie.crdt import CausalContext
 from coterie.gossip.member import has_disk
 from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.timing import SECOND
 
 from .progress import ProgressTracker
+
+OUTAGE_UPDATE_INTERVAL_NS = SECOND
+"""While a member is absent, further failures share one truncation in this interval. A partition
+would otherwise cause a truncation for each member on its other side.
+"""
 
 
 class Departures:
@@ -36,6 +42,7 @@ class Departures:
         self._timers = shared.timers.scope(Departures)
         self._progress = progress
         self._truncate = truncate
+        self._updated_at = 0
         self._stopped: dict[str, CausalContext] = {}
         """The context of each stopped or absent member whose delay has not begun."""
         self._were_absent: set[str] = set()
@@ -50,8 +57,9 @@ class Departures:
         # observers would prevent all truncation.
         if record is not None and record.reported is not None and not record.has_disk:
             self._stopped.setdefault(name, record.latest_report_within(local) or CausalContext())
-            # Begin the delay now, even if the log is empty.
-            self._timers.set("update", 0, self._truncate)
+            # Begin the delay soon, even if the log is empty. Nothing becomes stable until then.
+            due = self._updated_at + OUTAGE_UPDATE_INTERVAL_NS if self._were_absent else 0
+            self._timers.set("update", due, self._truncate)
 
     def update(self, absent: Collection[str], removals: CausalContext | None, now: int) -> None:
         """Begin the delays of the members that are no longer `absent`, and end the older delays.
@@ -60,6 +68,7 @@ class Departures:
         member was absent. An erasure that waited after every leave could time out while workers
         are recycled constantly.
         """
+        self._updated_at = now
         membership = self._shared.membership
         ends_at = now + self._shared.timing.leave_timeout
         for name in absent:

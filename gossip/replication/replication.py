@@ -7,7 +7,6 @@ from collections.abc import Callable, Collection
 from coterie.crdt import CausalContext, Store
 from coterie.gossip.expiry.entry_expiry import EntryExpiry
 from coterie.gossip.expiry.name_expiry import NameExpiry
-from coterie.gossip.member import Claim
 from coterie.gossip.members.reconnect import Reconnect
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.rpc import Rpc
@@ -229,15 +228,18 @@ class Replication:
         to the full members whose latest context lacks any of the local data.
         """
         self._push_sender.push(now)
+        if names is None:
+            others = self._membership.full_others()
+            names = {other.name for other in others if self.has_outdated_report(other.name)}
         for member in self._membership.others():
-            if self._has_outdated_report(member) if names is None else member.name in names:
+            if member.name in names:
                 self._push_sender.request_context(member)
         self._transport.flush(now)
 
-    def _has_outdated_report(self, member: Claim) -> bool:
-        reported = self.progress.reported_by(member.name)
-        is_current = reported is not None and reported.covers(self._store.context)
-        return not is_current and not member.is_observer
+    def has_outdated_report(self, name: str) -> bool:
+        """Return whether the latest context of the member `name` lacks any of the local data."""
+        reported = self.progress.reported_by(name)
+        return reported is None or not reported.covers(self._store.context)
 
     def receive_context(self, name: str, epoch: int, context: bytes, now: int) -> CausalContext:
         """Decode, record and return a causal context that another component has received."""
