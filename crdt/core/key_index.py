@@ -76,6 +76,7 @@ class Index:
         "checkouts",
         "keys",
         "names",
+        "partial_names",
         "prefix_lengths",
     )
 
@@ -83,6 +84,8 @@ class Index:
         self.keys: SortedList[bytes] = SortedList()
         self.names: NameTree | None = None
         """The tree of names, built on first use."""
+        self.partial_names: tuple[NameTree, bytes] | None = None
+        """The tree that `advance_names` is building, and the key before which it is complete."""
         self.backlog: list[bytes] | None = None
         """The keys that still need to be processed. None means all keys."""
         self.changed_keys: dict[bytes, None] = {}
@@ -176,6 +179,31 @@ class KeyIndex:
         del index.backlog[-SORT_SLICE_KEYS:]
         self._index_slot = [index]
         return True
+
+    @property
+    def has_name_tree(self) -> bool:
+        """Whether `names` has its tree. This is safe to read without a lock."""
+        for index in self._index_slot:
+            return index.names is not None
+        return False
+
+    def advance_names(self) -> bool:
+        """Build a slice of the tree that `names` needs. Return whether work remains."""
+        if self.advance():
+            return True
+        index = self._current()
+        names, start = index.partial_names or ({}, b"")
+        # An interrupt must not leave a half-counted slice behind.
+        index.partial_names = None
+        if index.names is None:
+            keys = list(islice(index.keys.irange(start), SORT_SLICE_KEYS))
+            for key in keys:
+                self._tally(names, key, 1)
+            if len(keys) < SORT_SLICE_KEYS:
+                index.names = names
+            else:
+                index.partial_names = names, keys[-1] + b"\0"
+        return index.names is None
 
     def count(self, prefix: bytes = b"") -> int:
         """Count the keys that start with `prefix`, in logarithmic time."""
@@ -342,6 +370,7 @@ class KeyIndex:
         index = self._check_out()
         if index.backlog is None or len(index.backlog) * REBUILD_RATIO > len(all_keys):
             index.names = None
+            index.partial_names = None
             index.aggregates = {}
             index.prefix_lengths = frozenset()
             index.keys = SortedList(filter(self._is_visible, list(all_keys)))
@@ -378,6 +407,10 @@ class KeyIndex:
                 update(key)
                 if index.names is not None:
                     self._tally(index.names, key, 1 if is_visible else -1)
+                elif index.partial_names is not None:
+                    names, end = index.partial_names
+                    if key < end:
+                        self._tally(names, key, 1 if is_visible else -1)
             for length in index.prefix_lengths:
                 aggregate = index.aggregates.get(key[:length])
                 if aggregate is not None:

@@ -16,12 +16,16 @@ contain, by type byte. `INSIDE` is empty unless the type is a container.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from itertools import islice
 from typing import NamedTuple
 
 from .errors import CrdtError
 from .key_index import KeyIndex
 from .keys import after_prefix, decode_key, encode_component, encode_key, split
 from .schema import TYPES, Kind
+
+SECTION_PAGE_KEYS = 16
+"""Number of keys that `sections` reads after one search of the index."""
 
 MAX_PATH_BYTES = 16 * 1024
 """Maximum length of a section. Allows thousands of steps and fits in a few datagrams."""
@@ -118,10 +122,18 @@ def kinds(index: KeyIndex, name_path: bytes) -> Iterator[Kind]:
 def sections(index: KeyIndex, prefix: bytes, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
     """Yield `(name, section)` for each name directly under `prefix` that starts with `start`.
 
-    The names are sorted. A name with several types is yielded once per type.
+    The names are sorted. A name with several types is yielded once per type. A name that changes
+    during the iteration may or may not appear.
     """
     cursor: bytes | None = prefix + start
-    while cursor is not None and (key := index.first(cursor, prefix + start)) is not None:
-        name, end = split(key, len(prefix))
-        yield name, key[: end + 1]
-        cursor = after_prefix(key[: end + 1])
+    stop = after_prefix(prefix + start)
+    while cursor is not None and (
+        page := list(islice(index.range(cursor, stop), SECTION_PAGE_KEYS))
+    ):
+        path = b""
+        for key in page:
+            if not path or not key.startswith(path):
+                name, end = split(key, len(prefix))
+                path = key[: end + 1]
+                yield name, path
+        cursor = after_prefix(path)

@@ -13,8 +13,10 @@ the lock defers that mutation until the operation has ended.
 
 from __future__ import annotations
 
+import operator
 from abc import ABCMeta
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import lru_cache, partial, wraps
 from itertools import islice
 from types import FunctionType
@@ -23,16 +25,23 @@ from weakref import WeakValueDictionary
 
 from coterie._compat.old_names import with_old_names
 from coterie.crdt.core.errors import CrdtError
+from coterie.crdt.core.keys import encode_component, encode_key
 from coterie.crdt.types import builtin_methods
+from coterie.crdt.types.lwwmap import LWWMap
 from coterie.crdt.types.ormap import ORMap
+from coterie.crdt.types.orset import ORSet
 from coterie.crdt.types.replicated import Replicated
 
+from .read_copy import copy_if_large
 from .store import INTERNAL, Store
 
 T = TypeVar("T", bound=Replicated)
 
 ITEMS_PER_SLICE = 256
 """Maximum number of items an iterator fetches per lock acquisition. Takes under a millisecond."""
+
+MIN_KEYS_PER_SLICE = 100
+"""`run_slices` allows one slice for this many keys of the store."""
 
 MAX_CACHED_VALUES = 1024
 """Maximum number of opened values to cache."""
@@ -59,6 +68,13 @@ CONSTANT_PROPERTIES = frozenset({"clock", "replica"})
 
 SINGLE_LOOKUP_METHODS = frozenset({"get", "__contains__", "__getitem__"})
 """Methods that read a single leaf, so that no mutation can interleave with them."""
+
+WHOLE_VALUE_METHODS: dict[type[Replicated], tuple[str, ...]] = {
+    LWWMap: ("value", "__repr__", "_equals_builtin", "oldest"),
+    ORSet: ("value", "__repr__", "_equals_builtin"),
+    ORMap: ("value", "__repr__", "_equals_builtin", "__iter__", "__getitem__", "items", "values"),
+}
+"""The reads that decode a whole collection. They use a copy of a large value, without the lock."""
 
 
 @with_old_names
@@ -151,6 +167,24 @@ def locked_subclass(kind: type[Replicated]) -> Any:
         call = partial(kind.setdefault, self, *args, **kwargs)  # type: ignore[attr-defined]
         return self._lock.retry_while_starting(call)
 
+    def equals(self: Any, other: object) -> Any:
+        if isinstance(other, Replicated):
+            return locked_equals(self, other)
+        return self._equals_builtin(other)
+
+    def count_names(self: Any) -> Any:
+        if not self._kernel.key_index.has_name_tree:
+            run_slices(self._lock, self._kernel, self._kernel.key_index.advance_names)
+        return locked_len(self)
+
+    if kind in WHOLE_VALUE_METHODS:
+        for name in WHOLE_VALUE_METHODS[kind]:
+            methods[name] = _copying(kind, getattr(kind, name))
+        locked_equals = methods["__eq__"]
+        methods["__eq__"] = equals
+    if kind is ORMap:
+        locked_len = methods["__len__"]
+        methods["__len__"] = count_names
     if hasattr(kind, "setdefault"):
         methods["setdefault"] = wraps(kind.setdefault)(setdefault)
     methods["fork"] = _locked(wraps(kind.fork)(fork))
@@ -199,6 +233,40 @@ def _locked(method: Callable[..., Any]) -> Callable[..., Any]:
                 lock.wake_node()
 
     return _sliced(call)
+
+
+def _copying(kind: type[Replicated], method: Any) -> Any:
+    """Wrap a read method like `_locked`, but hold the lock only to copy a large value."""
+    if isinstance(method, property):
+        return property(_copying(kind, method.fget), doc=method.__doc__)
+
+    @_locked
+    def read_or_copy(self: Any, args: Any, kwargs: Any) -> tuple[Any, Replicated | None]:
+        key_prefix = b""
+        if method is ORMap.__getitem__:
+            # The method itself reports an invalid key.
+            with suppress(TypeError, ValueError):
+                key_prefix = encode_component(encode_key(*args))
+        if (copy := copy_if_large(self, key_prefix)) is not None:
+            return None, copy
+        # A plain view does not take the lock again for each step.
+        view = kind.view_of(self._kernel, self._prefix, self._root)
+        view._lock = self._lock
+        return method(view, *args, **kwargs), None
+
+    @wraps(method)
+    def call(self: Any, *args: Any, **kwargs: Any) -> Any:
+        result, copy = read_or_copy(self, args, kwargs)
+        return result if copy is None else method(copy, *args, **kwargs)
+
+    return call
+
+
+def run_slices(lock: Any, store: Store, advance: Callable[[], bool]) -> None:
+    """Call `advance` under `lock` until it returns False. Continuous writes cannot prolong this."""
+    for _ in range(len(store.entries) // MIN_KEYS_PER_SLICE):
+        if not lock.read(operator.call, advance):
+            return
 
 
 def _sliced(method: Callable[..., Any]) -> Callable[..., Any]:

@@ -43,7 +43,14 @@ from coterie.crdt.core.context import NO_BASELINE, Baseline, CausalContext, Span
 from coterie.crdt.core.custody import CustodyOf
 from coterie.crdt.core.errors import CrdtError
 from coterie.crdt.core.fragment import EMPTY_CONTEXT, Fragment
-from coterie.crdt.core.keys import after_prefix, decode_key, encode_component, encode_key, escape
+from coterie.crdt.core.keys import (
+    STR_TAG,
+    after_prefix,
+    decode_key,
+    encode_component,
+    encode_key,
+    escape,
+)
 from coterie.crdt.core.lanes import LaneWriter
 from coterie.crdt.core.mutation_lock import RUN_INLINE, mutator
 from coterie.crdt.core.paths import require_type, section, sections, walk
@@ -55,6 +62,7 @@ from .change import StoreChange
 from .formats import INTERNAL, INTERNAL_KEY_PREFIX, STORE, Record, decode_message, parse_key
 from .garbage_collector import GarbageCollector
 from .message_builder import KeysToSend, MessageBuilder
+from .read_copy import ReadCopy
 from .records import StoreRecords, is_saved_without_context, leaf_record
 from .tracking_kernel import TrackingKernel
 from .write_limits import WriteLimits
@@ -140,10 +148,8 @@ class Store(TrackingKernel):
         names are omitted.
         """
         start = escape(encode_key(prefix))
-        # The index lacks a name if all of its visible writes have yet to be revealed.
-        for pending in [key for key, hidden in self.hidden.names.items() if hidden.pending]:
-            if pending.startswith(start) and pending in self.timed_names:
-                self.before_access(self.timed_names[pending])
+        if self.hidden.names:
+            self._finish_hiding(start)
         for encoded_name, path in sections(self.key_index, b"", start):
             name = str(decode_key(encoded_name))
             if path[:-1] in self.timed_names:
@@ -283,6 +289,30 @@ class Store(TrackingKernel):
         self.frozen = True
 
     # Local access for the node.
+
+    def apply_deadlines(self, names: Iterable[bytes], prefix: bytes = b"") -> None:
+        """Hide or reveal the writes of the encoded `names` under `prefix`, as a read would."""
+        for name in names:
+            if name.startswith(prefix) and name in self.timed_names:
+                self.before_access(self.timed_names[name])
+
+    def _finish_hiding(self, prefix: bytes) -> None:
+        # The index lacks a name if all of its visible writes have yet to be revealed.
+        pending = [key for key, hidden in self.hidden.names.items() if hidden.pending]
+        self.apply_deadlines(pending, prefix)
+
+    def copy_values(self, prefix: bytes) -> Iterator[tuple[str, Replicated]]:
+        """Copy the application's values under `prefix`, and return an iterator that needs no lock.
+
+        The caller must first call `apply_deadlines` for the `timed_names`.
+        """
+        self._finish_hiding(prefix)
+        copy = ReadCopy(self, prefix)
+        return (
+            (str(decode_key(name)), TYPES[path[-1]].view_of(copy, path, (path[-1], len(path))))
+            for name, path in sections(copy.key_index, b"", STR_TAG)
+            if not path.startswith(INTERNAL_KEY_PREFIX)
+        )
 
     def has_name(self, name: str) -> bool:
         """Return whether `types` includes `name`."""

@@ -309,6 +309,13 @@ class TrackingKernel(Kernel):
         if self.limits is not None:
             self.limits.check(self.entries, filter(self._is_limited, writes))
 
+    def check_sizes(self, writes: Iterable[NewWrite]) -> None:
+        """Raise `OverLimit` if a key or a payload of `writes` is too large."""
+        limits = self.limits
+        if limits is not None and (limits.key is not None or limits.value is not None):
+            for key, payload, _ in filter(self._is_limited, writes):
+                limits.check_sizes(key, payload)
+
     def _is_limited(self, write: NewWrite) -> bool:
         key, _, _ = write
         return not key.startswith(INTERNAL_KEY_PREFIX) or key.startswith(self.limited_prefixes)

@@ -39,7 +39,7 @@ from coterie.crdt.core.values import (
 )
 
 from .builtin_methods import DictMethods, StoredKey
-from .replicated import Delta, Replicated
+from .replicated import MIN_PRECHECKED_WRITES, Delta, Replicated
 
 Key = str | bytes
 
@@ -86,14 +86,24 @@ class LWWMap(Replicated, DictMethods[Value]):
         entry = kernel.entries.get(full_key)
         return self._write(full_key, payload, kernel.clock.tick(entry[0][STAMP] if entry else 0))
 
-    @value_mutator()
     def _put_all(self, mapping: dict[Key, Value], ttl: float | timedelta | None) -> Delta:
         prefix = self._prefix
-        entries = self._kernel.entries
         values = {prefix + encode_key(key): normalise(value) for key, value in mapping.items()}
         if ttl is not None:
+            values = {key: pack(value) for key, value in values.items()}
+        if len(values) >= MIN_PRECHECKED_WRITES:
+            # Every expiry time has the same size.
+            self._kernel.check_sizes(
+                (key, value if ttl is None else (0, value), 0) for key, value in values.items()
+            )
+        return self._put_encoded(values, ttl)
+
+    @value_mutator()
+    def _put_encoded(self, values: dict[bytes, Payload], ttl: float | timedelta | None) -> Delta:
+        entries = self._kernel.entries
+        if ttl is not None:
             expires_at = expiry_time(ttl, self.clock)
-            values = {key: (expires_at, pack(value)) for key, value in values.items()}
+            values = {key: (expires_at, packed) for key, packed in values.items()}
             for key in values:
                 self._kernel.schedule_expiry(key, expires_at)
         current = [entries.get(key) for key in values]

@@ -35,7 +35,7 @@ from coterie.crdt.core.values import (
 )
 
 from .builtin_methods import ElementKeys, SetMethods
-from .replicated import Delta, Replicated
+from .replicated import MIN_PRECHECKED_WRITES, Delta, Replicated
 
 BUILTIN_SETS: tuple[type[AbstractSet[Any]], ...] = (
     set,
@@ -116,8 +116,13 @@ class ORSet(Replicated, SetMethods):
                 return key_to_element(key)
         raise KeyError("cannot pop from an empty set")
 
-    @value_mutator()
     def _add_all(self, keys: ElementKeys) -> Delta:
+        if len(keys) >= MIN_PRECHECKED_WRITES:
+            self._kernel.check_sizes((self._prefix + key, None, 0) for key in keys)
+        return self._add_keys(keys)
+
+    @value_mutator()
+    def _add_keys(self, keys: ElementKeys) -> Delta:
         return self._change([(self._prefix + key, None, 0) for key in keys])
 
     @value_mutator()

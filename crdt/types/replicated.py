@@ -44,6 +44,9 @@ from coterie.crdt.core.schema import TYPES, Schema
 from coterie.crdt.core.usage_warnings import check_comparison
 from coterie.crdt.core.values import Expiring
 
+MIN_PRECHECKED_WRITES = 10_000
+"""A bulk write of this size checks its sizes before it takes the lock, in case it is refused."""
+
 MAX_UNJOINED_FRAGMENTS = 64
 """A delta accumulates this many fragments before it joins them, or as many as its largest fragment
 has leaves. A join visits every leaf, so this amortizes the cost.
@@ -450,7 +453,7 @@ class Replicated(Schema, ABC):
             self._hide_if_expired()
         prefix_length = len(self._prefix)
         keys = self._kernel.key_index.list_range(self._prefix, after_prefix(self._prefix))
-        return iter([key[prefix_length:] for key in keys])
+        return (key[prefix_length:] for key in keys)
 
 
 def _attributes(value: Replicated) -> dict[str, Any]:

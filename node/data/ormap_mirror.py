@@ -8,15 +8,18 @@ subscriber assembles the value outside the lock, and only if it reads the value.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple
 
 from coterie.crdt import ORSet, Store
+from coterie.crdt.core.kernel import Kernel
 from coterie.crdt.core.keys import decode_key
 from coterie.crdt.core.paths import walk
 from coterie.crdt.core.schema import TYPES
 from coterie.crdt.core.values import detached, key_to_element
+from coterie.crdt.store.read_copy import MAX_DIRECT_READ_LEAVES, ReadCopy
 
 MIN_MIRRORED_LEAVES = 16
 """A smaller map is cheap enough to copy for each event."""
@@ -42,8 +45,11 @@ class ORMapMirror:
     def __init__(self, store: Store, section: bytes) -> None:
         self.store = store
         self._section = section
-        self._base: dict[bytes, Part] = {}
-        """The parts at the start of the log. Events share this dict, so it is never modified."""
+        self.load_base: Callable[[], dict[bytes, Part]] = dict
+        """Returns the parts at the start of the log, which events share and never modify. The first
+        call may have to decode a copy of a large map, and needs no lock.
+        """
+        self._base_size = 0
         self._log: list[Update] = []
         self._changed_keys: set[bytes] | None = None
         """The changed leaves that are not in the log yet, or None if all must be read again."""
@@ -53,7 +59,7 @@ class ORMapMirror:
         if self._changed_keys is not None:
             self._changed_keys.add(key)
             # The set would grow forever if no subscriber were reading.
-            if len(self._changed_keys) > len(self._base) + len(self._log):
+            if len(self._changed_keys) > self._base_size + len(self._log):
                 self._changed_keys = None
 
     def capture(self) -> Callable[[], dict[Any, Any]]:
@@ -61,22 +67,35 @@ class ORMapMirror:
         changed_keys, self._changed_keys = self._changed_keys, set()
         try:
             if changed_keys is None:
-                updates = self._read_parts(list(self.store.keys(self._section)))
-                self._base = _apply({}, updates)
+                self.load_base = dict
                 self._log = []
+                self._rebase(list(self.store.keys(self._section)))
+            elif len(changed_keys) > min(MAX_DIRECT_READ_LEAVES, self._base_size - len(self._log)):
+                self._rebase(changed_keys)
             else:
-                self._log.extend(self._read_parts(changed_keys))
-                if len(self._log) > len(self._base):
-                    self._base = _apply(self._base, self._log)
-                    self._log = []
+                self._log.extend(self._read_parts(self.store, changed_keys))
         except BaseException:
             self._changed_keys = None
             raise
-        return partial(_build_value, self._base, self._log, len(self._log))
+        return partial(_build_value, self.load_base, self._log, len(self._log))
 
-    def _read_parts(self, keys: Iterable[bytes]) -> Iterator[Update]:
+    def _rebase(self, keys: Collection[bytes]) -> None:
+        """Start a new log, whose base includes the old log and the current state of `keys`."""
+        read_parts = self._read_parts
+        load_base, log = self.load_base, self._log
+        needs_copy = len(keys) > MAX_DIRECT_READ_LEAVES
+        source = ReadCopy(self.store, self._section) if needs_copy else self.store
+        if not needs_copy:
+            log.extend(read_parts(source, keys))
+            keys = ()
+        base = _LazyBase(lambda: _apply(load_base(), chain(log, read_parts(source, keys))))
+        self.load_base = base.load
+        self._base_size = self.store.count(self._section)
+        self._log = []
+
+    @staticmethod
+    def _read_parts(store: Kernel, keys: Iterable[bytes]) -> Iterator[Update]:
         """Yield the current state of each part that contains one of the leaves `keys`."""
-        store = self.store
         seen = set()
         for key in keys:
             root, *parents, last = walk(key, TYPES)
@@ -100,6 +119,18 @@ class ORMapMirror:
             yield path, Part(names, decode_key(last.name), value, is_element)
 
 
+class _LazyBase:
+    """Calls `build` on first use, and then releases everything that `build` refers to."""
+
+    def __init__(self, build: Callable[[], dict[bytes, Part]]) -> None:
+        self._get = build
+
+    def load(self) -> dict[bytes, Part]:
+        parts = self._get()
+        self._get = lambda: parts
+        return parts
+
+
 def _apply(base: dict[bytes, Part], updates: Iterable[Update]) -> dict[bytes, Part]:
     """Return a copy of `base` with `updates` applied."""
     parts = base.copy()
@@ -111,9 +142,11 @@ def _apply(base: dict[bytes, Part], updates: Iterable[Update]) -> dict[bytes, Pa
     return parts
 
 
-def _build_value(base: dict[bytes, Part], log: list[Update], length: int) -> dict[Any, Any]:
+def _build_value(
+    load_base: Callable[[], dict[bytes, Part]], log: list[Update], length: int
+) -> dict[Any, Any]:
     """Return what `ORMap.value` returned when `log` had `length` entries."""
-    parts = _apply(base, log[:length])
+    parts = _apply(load_base(), log[:length])
     root: dict[Any, Any] = {}
     # A register can hold a dict too, so nested maps are recognized by identity.
     map_ids = set()

@@ -27,8 +27,10 @@ from coterie.crdt.core import paths
 from coterie.crdt.core.expiry import EXPIRY_UNIT_NS, NO_LIMIT, latest_value
 from coterie.crdt.core.keys import decode_key, encode_key, escape
 from coterie.crdt.core.values import DELETED, key_to_element
+from coterie.crdt.store.read_copy import MAX_DIRECT_READ_LEAVES, is_large
 from coterie.crdt.store.store import INTERNAL, parse_key
 from coterie.gossip.expiry.deadlines import CUTOFFS_SECTION, DEADLINES_SECTION, data_prefix
+from coterie.node.data.large_reads import prepare_names
 from coterie.node.data.ormap_mirror import MIN_MIRRORED_LEAVES, ORMapMirror
 from coterie.node.data.subscriptions import (
     MAX_PENDING,
@@ -240,6 +242,8 @@ class Watcher(Reader[Change]):
             # A change of its deadline or its cutoffs may have revealed the keys of a name.
             for name in self._names_with_records(changed, DEADLINES_SECTION, CUTOFFS_SECTION):
                 changed += store.keys(data_prefix(name))
+                if len(changed) > 2 * MAX_PENDING:
+                    return
         self._delivered = store.decode(position).known
         self._expiry.time = expires_at
         self._needs_snapshot = False
@@ -328,6 +332,10 @@ class Watcher(Reader[Change]):
         item = self._poll_unfinished()
         return item.finish() if isinstance(item, Unfinished) else item
 
+    def _prepare(self) -> None:
+        if self._needs_snapshot and self.lock is not None:
+            prepare_names(self.lock, self._store, self._key_prefix)
+
     def _poll_unfinished(self) -> Change | Unfinished[Change] | NoItem:
         if self._is_unsubscribed:
             raise StopAsyncIteration
@@ -361,11 +369,21 @@ class Watcher(Reader[Change]):
         self._mirrors = {}
         # A name sorts before the longer names that start with it.
         types = takewhile(lambda pair: self._matches(pair[0]), self._store.types(self.prefix))
-        return ((name, self._store.open(name, kind)) for name, kind in types)
+        return ((name, self._view(name, kind)) for name, kind in types)
+
+    def _view(self, name: str, kind: type[crdt.Replicated]) -> crdt.Replicated:
+        """Open a value whose type comes from the index, and so needs no check."""
+        section = paths.section(b"", name, kind)
+        return kind.view_of(self._store, section, (kind.KIND, len(section)))
 
     def _snapshot(self) -> Unfinished[Change]:
         values = self.begin_snapshot()
         assert values is not None, "the caller checks that a snapshot is due"
+        if self.lock is not None and self.lock.shared and is_large(self._store, self._key_prefix):
+            copies = self._store.copy_values(self._key_prefix)
+            return Unfinished(
+                lambda: Snapshot({name: self._read(name, value)() for name, value in copies})
+            )
         builders = {name: self._capture(name, value) for name, value in values}
         return Unfinished(lambda: Snapshot({name: build() for name, build in builders.items()}))
 
@@ -373,6 +391,10 @@ class Watcher(Reader[Change]):
         """Return a function that builds the current contents of `value` outside the node's lock."""
         if isinstance(value, crdt.ORMap) and (mirror := self._mirror_for(name)) is not None:
             return mirror.capture()
+        return self._read(name, value)
+
+    def _read(self, name: str, value: crdt.Replicated) -> Callable[[], Any]:
+        """Read `value`, and return a function that converts the result to the watch's type."""
         data = value.value
         converter = self._converter
         if converter is not None and isinstance(value, crdt.LWWMap):
@@ -419,8 +441,16 @@ class Watcher(Reader[Change]):
             return CounterChanged(name, value.value)
         build_value = self._capture(name, value)
         if kind is crdt.ORMap:
-            return lazy_value_changed(name, build_value)
+            event = lazy_value_changed(name, build_value)
+            mirror = self._mirrors.get(section)
+            return event if mirror is None else Unfinished(partial(_load, mirror.load_base, event))
         return Unfinished(lambda: ValueChanged(name, build_value()))
+
+
+def _load(load_base: Callable[[], object], event: ValueChanged) -> Change:
+    """Return `event` once its mirror has released any copy, which refers to the whole store."""
+    load_base()
+    return event
 
 
 @dataclass
@@ -433,23 +463,32 @@ class LazySnapshot:
     values: Iterator[tuple[str, crdt.Replicated]]
 
 
-class IncrementalWatch(ThrottledReader[Change | LazySnapshot]):
-    """A throttled watch that delivers each snapshot incrementally."""
+WatchItem = Change | LazySnapshot | Unfinished[Change]
+
+
+class IncrementalWatch(ThrottledReader[WatchItem]):
+    """A throttled watch that delivers each snapshot incrementally.
+
+    The change of a large `ormap` is `Unfinished`, so that the caller can decode it in a thread.
+    """
 
     reader: Watcher
     _pause_seconds = 0.0
 
-    async def __anext__(self) -> Change | LazySnapshot:
+    async def __anext__(self) -> WatchItem:
         pause_seconds, self._pause_seconds = self._pause_seconds, 0.0
         if pause_seconds:
             await trio.sleep(pause_seconds)
-        item = await super().__anext__()
-        if isinstance(item, ValueChanged):
-            leaves = self.reader._store.count(paths.section(b"", item.name, crdt.ORMap))
-            if leaves >= MIN_MIRRORED_LEAVES:
-                self._pause_seconds = leaves * PAUSE_SECONDS_PER_LEAF
-        return item
+        return await super().__anext__()
 
-    def poll(self) -> Change | LazySnapshot | NoItem:
-        values = self.reader.begin_snapshot()
-        return self.reader.poll() if values is None else LazySnapshot(values)
+    def poll(self) -> WatchItem | NoItem:
+        reader = self.reader
+        if (values := reader.begin_snapshot()) is not None:
+            return LazySnapshot(values)
+        key = next(iter(reader._pending), b"")
+        item = reader._poll_unfinished()
+        if not isinstance(item, Unfinished):
+            return item
+        leaves = reader._store.count(key) if key in reader._mirrors else 0
+        self._pause_seconds = leaves * PAUSE_SECONDS_PER_LEAF
+        return item if leaves > MAX_DIRECT_READ_LEAVES else item.finish()

@@ -45,6 +45,7 @@ from coterie.gossip.sharding.names import NAMES_SECTION, SHARDING_STATE_PREFIX, 
 from coterie.gossip.sharding.replicas import ShardReplicas
 from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
 from coterie.node.context import NodeContext
+from coterie.node.data.large_reads import collect
 from coterie.node.erasure.protocol import (
     DIRECT_ERASURE_TOPIC,
     ERASURE_TOPIC,
@@ -297,7 +298,8 @@ class ErasureResponder:
         erasure = LocalErasure(node.active_peer(), node.apply, node.disk, shared_dir, target)
         confirmation = await erasure.run(query.asker, request.updates())
         if self.on_erase is not None:
-            names = node.started_peer().names() if target.is_prefix else ()
+            types = await collect(node.started_peer().store.types()) if target.is_prefix else []
+            names = dict(types).keys()
             await self.on_erase(target.name, target.key, prefix=target.is_prefix, names=names)
         return False if confirmation is None else confirmation.to_payload(query.topic)
 

@@ -1,0 +1,120 @@
+"""Tests that large reads and refusals of a threaded node do little work under its lock."""
+
+import sys
+from contextlib import contextmanager
+
+import pytest
+
+from coterie import BlockingNode, Config
+from coterie.crdt import ORMap, OverLimit
+from coterie.crdt.core import key_index
+from coterie.crdt.store import read_copy
+from coterie.crdt.types import lwwmap, orset
+from coterie.node.data import ormap_mirror, watches
+from coterie.node.threaded import base
+
+DATA = {f"k{number:03}": number + 1 for number in range(600)}
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    for module in (read_copy, ormap_mirror, base):
+        monkeypatch.setattr(module, "MAX_DIRECT_READ_LEAVES", 20)
+    for module in (lwwmap, orset):
+        monkeypatch.setattr(module, "MIN_PRECHECKED_WRITES", 20)
+
+
+@pytest.fixture(scope="module")
+def node():
+    with BlockingNode(Config(bind="127.0.0.1:0", max_key=200)) as node:
+        node.map("map").update(DATA)
+        node.set("set").update(DATA)
+        for key, number in DATA.items():
+            node.counter(key).increment(number)
+            node.ormap("ormap").map("inner").register(key).set(number)
+        yield node
+
+
+@contextmanager
+def little_locked_work(node):
+    """Assert that the block makes less than one call per entry under the lock."""
+    node.names("none")
+    calls = []
+    sys.setprofile(lambda _, event, __: calls.append(event == "call" and node._lock.held_by_caller))
+    try:
+        yield
+    finally:
+        sys.setprofile(None)
+    assert sum(calls) < len(DATA)
+
+
+@pytest.mark.parametrize(
+    ("read", "expected"),
+    [
+        (lambda node: node.names("k"), dict.fromkeys(DATA, "counter")),
+        (lambda node: next(node.watch("k")).values, DATA),
+        (lambda node: next(node.watch("map", type=int)).values, {"map": DATA}),
+        (lambda node: node.map("map").value, DATA),
+        (lambda node: node.map("map") == DATA, True),
+        (lambda node: node.set("set").value, set(DATA)),
+        (lambda node: node.ormap("ormap")["inner"], DATA),
+        (lambda node: list(iter(node.ormap("ormap").map("inner"))), list(DATA)),
+    ],
+)
+def test_large_read_decodes_without_the_lock(node, read, expected):
+    with little_locked_work(node):
+        assert read(node) == expected
+
+
+@pytest.mark.parametrize("kind", ["map", "set"])
+def test_oversized_key_in_a_bulk_write_is_refused_without_the_lock(node, kind):
+    with little_locked_work(node), pytest.raises(OverLimit):
+        getattr(node, kind)("refused").update(DATA | {"x" * 300: 1})
+
+
+def test_change_of_a_large_ormap_is_decoded_without_the_lock(node):
+    with node.watch("ormap") as watch:
+        next(watch)
+        for number in range(2):
+            node.ormap("ormap").register("last").set(number)
+            with little_locked_work(node):
+                assert next(watch).value == {"inner": DATA, "last": number}
+
+
+def test_snapshot_omits_the_batches_that_are_written_while_it_is_decoded(node, monkeypatch):
+    names = [f"batch/{number:02}" for number in range(30)]
+    read = watches.Watcher._read
+
+    def write_and_read(*args):
+        with node.batch():
+            node.counter(names[0]).increment()
+            node.counter(names[-1]).increment()
+        return read(*args)
+
+    for name in names:
+        node.counter(name).increment()
+    monkeypatch.setattr(watches.Watcher, "_read", write_and_read)
+    with node.watch("batch/") as watch:
+        assert next(watch).values == dict.fromkeys(names, 1)
+        assert [next(watch).value, next(watch).value] == [31, 31]
+
+
+def test_large_read_in_a_batch_sees_its_writes(node):
+    with node.batch():
+        node.map("batched").update(DATA)
+        assert node.map("batched").value == DATA
+
+
+def test_name_tree_includes_the_writes_between_its_slices(monkeypatch):
+    monkeypatch.setattr(key_index, "SORT_SLICE_KEYS", 4)
+    entries = ORMap("a")
+    for key in "bcdefghijk":
+        entries.flag(key).enable()
+    assert entries._kernel.key_index.advance_names()
+    entries.flag("a").enable()
+    entries.flag("z").enable()
+    del entries["c"]
+    while entries._kernel.key_index.advance_names():
+        pass
+    del entries["z"]
+    assert len(entries) == 10
