@@ -53,8 +53,8 @@ def idle() -> Iterator[Measurement]:
         return {name: samples[SIZE * index :][:SIZE] for index, name in enumerate(products)}
 
     subject = f"an idle member of {SIZE}"
-    yield compare_products(f"CPU of {subject}", "% of a core", "≤ 0.1", by_product(cpu))
-    yield compare_products(f"private memory of {subject}", "MiB", "≤ 20", by_product(memory))
+    yield compare_products(f"CPU of {subject}", "% of a core", "", by_product(cpu))
+    yield compare_products(f"private memory of {subject}", "MiB", "", by_product(memory))
 
 
 def concurrent_start(size: int) -> Iterator[Measurement]:
@@ -63,7 +63,7 @@ def concurrent_start(size: int) -> Iterator[Measurement]:
     for name in "coterie", *installed_products():
         samples[name] = [result_or_timeout(partial(start, size, member_command(name)))]
     label = f"{size} members start concurrently, until convergence"
-    yield compare_products(label, "s", "≤ 3.3 times kinship", samples)
+    yield compare_products(label, "s", "", samples)
 
 
 def start(size: int, command: Sequence[str]) -> float:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 import trio
 
 from coterie import Node
+from coterie.bench import cluster_events
 from coterie.bench.case_names import select_cases
 from coterie.bench.measure import Measurement, Progress, summarize
 from coterie.bench.store_members import SYNC_TIMEOUT_SECONDS, Members
@@ -53,6 +54,7 @@ def measure(progress: Progress, *, full: bool = False, only: str = "") -> Iterat
         "rate in memory": partial(sustained_rate, disks=False),
         "rate with disks": partial(sustained_rate, disks=True),
         "cluster size": partial(write_sizes, sizes=FULL_CLUSTER_SIZES if full else CLUSTER_SIZES),
+        "cluster events": partial(cluster_events.measure, full=full),
     }
     for case in select_cases(cases, only, progress).values():
         yield from case(progress)

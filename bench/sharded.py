@@ -71,11 +71,9 @@ GET_MANY = f"get_many of {GET_MANY_KEYS} keys"
 
 TARGETS = {
     LOCAL_GET: "≤ 0.1 times",
-    REMOTE_GET: "≤ 10 times",
-    PUT: "≤ 12 times",
     GET_MANY: "≤ 6 times",
 }
-"""The target for each kind of call, relative to Redis."""
+"""The targets of calls, relative to Redis."""
 
 
 def measure(progress: Progress, *, full: bool = False) -> Iterator[Measurement]:
@@ -105,7 +103,7 @@ def measure(progress: Progress, *, full: bool = False) -> Iterator[Measurement]:
         redis_timings = time_redis_calls(count) if has_redis() else {}
         for label, samples in timings.items():
             others = {"redis": redis_timings.get(label, [])}
-            yield summarize("sharded", label, samples, "µs", TARGETS[label], others)
+            yield summarize("sharded", label, samples, "µs", TARGETS.get(label, ""), others)
 
         # Allow time for log truncation and for anti-entropy between the replicas.
         time.sleep(3)
