@@ -10,9 +10,7 @@ Reference: SWIM, section 4.1 (infection-style dissemination).
 
 from __future__ import annotations
 
-from itertools import islice
-
-from sortedcontainers import SortedDict
+from itertools import chain, islice
 
 from coterie.gossip.support.hooks import PendingWork
 
@@ -25,14 +23,16 @@ class Rumors:
 
     def __init__(self, work: PendingWork) -> None:
         self._work = work
-        self.waiting: SortedDict[tuple[int, int], tuple[str, str, bytes]] = SortedDict()
-        """The subject, accuser and encoded claim of each rumor, by transmit count and sequence."""
-        self._queue_keys: dict[str, dict[str, tuple[int, int]]] = {}
-        """The key of each rumor in the queue, by subject and accuser."""
-        self._sequence = 0
+        self.waiting: dict[str, dict[str, int]] = {}
+        """The transmit count of each rumor, by subject and accuser. No inner dict is empty."""
+        self._queues: list[dict[tuple[str, str], bytes]] = []
+        """For each transmit count, the encoded claims by subject and accuser, oldest first."""
 
     def __len__(self) -> int:
-        return len(self.waiting)
+        return sum(map(len, self._queues))
+
+    def __bool__(self) -> bool:
+        return bool(self.waiting)
 
     def spread(self, name: str, claim: bytes) -> None:
         """Queue `claim`, replacing all previous rumors about member `name`."""
@@ -42,14 +42,14 @@ class Rumors:
 
     def drop(self, name: str) -> None:
         """Remove all rumors about member `name`."""
-        for key in self._queue_keys.pop(name, {}).values():
-            del self.waiting[key]
+        for accuser, transmits in self.waiting.pop(name, {}).items():
+            del self._queues[transmits][name, accuser]
 
     def add(self, name: str, accuser: str, claim: bytes) -> None:
         """Queue an accusation of `name`, replacing only a rumor from the same `accuser`."""
-        key = self._queue_keys.get(name, {}).pop(accuser, None)
-        if key is not None:
-            del self.waiting[key]
+        transmits = self.waiting.get(name, {}).get(accuser)
+        if transmits is not None:
+            del self._queues[transmits][name, accuser]
         self._enqueue(0, name, accuser, claim)
         self._work.add("dissemination")
 
@@ -58,24 +58,24 @@ class Rumors:
 
         A claim is removed from the queue after `limit` transmissions.
         """
-        taken: list[tuple[int, str, str, bytes]] = []
-        for transmits, sequence in islice(self.waiting, MAX_SCANNED_RUMORS):
-            name, accuser, claim = self.waiting[transmits, sequence]
-            if len(claim) > capacity:
-                # A large claim must not block the smaller claims behind it.
-                continue
-            capacity -= len(claim)
-            taken.append((transmits + 1, name, accuser, claim))
-        for transmits, name, accuser, claim in taken:
-            keys = self._queue_keys[name]
-            del self.waiting[keys.pop(accuser)]
-            if transmits < limit:
-                self._enqueue(transmits, name, accuser, claim)
-            elif not keys:
-                del self._queue_keys[name]
-        return [claim for *_, claim in taken]
+        taken = {}
+        queued = chain.from_iterable(map(dict.items, self._queues))
+        for key, claim in islice(queued, MAX_SCANNED_RUMORS):
+            # A large claim must not block the smaller claims behind it.
+            if len(claim) <= capacity:
+                capacity -= len(claim)
+                taken[key] = claim
+        for (name, accuser), claim in taken.items():
+            transmits = self.waiting[name].pop(accuser)
+            del self._queues[transmits][name, accuser]
+            if transmits + 1 < limit:
+                self._enqueue(transmits + 1, name, accuser, claim)
+            elif not self.waiting[name]:
+                del self.waiting[name]
+        return list(taken.values())
 
     def _enqueue(self, transmits: int, name: str, accuser: str, claim: bytes) -> None:
-        self._sequence += 1
-        self._queue_keys.setdefault(name, {})[accuser] = (transmits, self._sequence)
-        self.waiting[transmits, self._sequence] = (name, accuser, claim)
+        if transmits == len(self._queues):
+            self._queues.append({})
+        self._queues[transmits][name, accuser] = claim
+        self.waiting.setdefault(name, {})[accuser] = transmits

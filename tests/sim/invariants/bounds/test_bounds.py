@@ -32,7 +32,7 @@ FIXED = frozenset(
     "_stable _asked pending_probes _residuals _routes _settled "
     "_paused_until _full_others _priorities "
     "_buckets _changed _counts _drops _failed _in_flight _latest _links _others "
-    "_owned_hosts _queue_keys _remembered _ring _rtt_samples _table _waiting _work counts "
+    "_owned_hosts _queues _remembered _ring _rtt_samples _table _waiting _work counts "
     "_callbacks _handlers _member_handlers _steps drops recovered "
     "effects frames handlers others outcomes requests retained waiting work".split()
 )
