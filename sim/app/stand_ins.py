@@ -92,7 +92,8 @@ def _scan(owner: object) -> Iterator[Reference]:
         elif type(value) in (classmethod, staticmethod) and type(value.__func__) is FunctionType:
             yield from _scan_function(value.__func__)
         elif type(owner) is ModuleType and issubclass(type(value), type):
-            if vars(value).get("__module__") == owner.__name__:
+            is_defined_here = vars(value).get("__module__") == owner.__name__
+            if is_defined_here:
                 yield from _scan(value)
         # The name counts too, because freezegun may have replaced the function for now.
         if type(owner) is ModuleType and name in REPLACEABLE_NAMES:

@@ -162,7 +162,7 @@ class Checkers:
         self.member_events.on_step(host, peer, clock)
         self.members.on_step(host, peer, now, clock)
         if self.members.is_full_check_due(host, now):
-            self.members.check(host, peer, now)
+            self.members.check(host, peer, now, idle_ns=now - self.encryption.last_activity)
             self.data.check_acks(host, peer, self._hosts, now)
             if not is_syncing(peer.store):
                 self.oracle.check(host, now)

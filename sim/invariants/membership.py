@@ -33,6 +33,12 @@ TABLE_CHECK_INTERVAL_NS = SECOND // 10
 total work linear in the cluster size instead of quadratic.
 """
 
+IDLE_AFTER_NS = 120 * SECOND
+IDLE_SIZE_CHECK_INTERVAL_NS = 5 * SECOND
+"""The interval between checks of the collections once nothing has happened for `IDLE_AFTER_NS`. A
+leak still shows, and these checks would otherwise take almost half of an idle run's time.
+"""
+
 DETECTION_FACTOR = 2
 """Safety factor on the worst-case detection time, to allow for clock drift."""
 
@@ -67,6 +73,8 @@ class Observer:
     own_claim: Claim | None = None
     next_full_check: int = 0
     """The time of the next full table check, on the simulator's clock."""
+    sizes_checked_at: int = 0
+    """The time of the latest check of the collections, on the simulator's clock."""
     max_health_factor: int = 1
     """The highest local health multiplier that the process has applied to its timeouts."""
     table_version: int = -1
@@ -123,7 +131,7 @@ class MembersChecker:
         """Return whether the periodic check of the process on `host` is due."""
         return now >= self._observers[process_id(host)].next_full_check
 
-    def check(self, host: Host, peer: Peer, now: int) -> None:
+    def check(self, host: Host, peer: Peer, now: int, idle_ns: int = 0) -> None:
         """Check the whole member table of a process, and the sizes of its collections."""
         observer = self._observers[process_id(host)]
         membership = peer.components.membership
@@ -138,6 +146,10 @@ class MembersChecker:
             observer.table_version = membership.version
             for claim in membership.claims():
                 self._check_claim(host, peer, observer, claim, now)
+        is_recent = now - observer.sizes_checked_at < IDLE_SIZE_CHECK_INTERVAL_NS
+        if is_recent and idle_ns > IDLE_AFTER_NS:
+            return
+        observer.sizes_checked_at = now
         self._report.checked(Rule.BOUNDED_MEMORY)
         # The size limits depend on the number of names that were ever in use. A process that is
         # renamed may try the name of each other member in turn.
