@@ -63,7 +63,7 @@ def test_accusations_are_queued_per_accuser_until_the_suspect_refutes() -> None:
     assert rumors.take(100, 9) == [b"newer from ann", b"from sue", b"from bob"]
     rumors.spread("a", b"a is alive")
     assert [rumors.take(100, 2) for _ in range(3)] == [[b"a is alive"], [b"a is alive"], []]
-    assert rumors._queue_keys == {}
+    assert rumors.waiting == {}
 
 
 def test_accusations_have_separate_transmit_counts() -> None:
@@ -73,4 +73,4 @@ def test_accusations_have_separate_transmit_counts() -> None:
     rumors.add("a", "ann", b"2")
     assert rumors.take(9, 2) == [b"2", b"1"]
     assert rumors.take(9, 2) == [b"2"]
-    assert rumors._queue_keys == {}
+    assert rumors.waiting == {}
