@@ -25,6 +25,7 @@ from weakref import WeakValueDictionary
 
 from coterie._compat.old_names import with_old_names
 from coterie.crdt.core.errors import CrdtError
+from coterie.crdt.core.key_index import SORT_SLICE_KEYS
 from coterie.crdt.core.keys import encode_component, encode_key
 from coterie.crdt.types import builtin_methods
 from coterie.crdt.types.lwwmap import LWWMap
@@ -106,6 +107,8 @@ class Guarded:
             cached = None
         if cached is not None and cached._kernel is store and cached._has_cached_leaf():
             return cached  # type: ignore[no-any-return]
+        if self.locks_reads:
+            sort_new_keys(self.lock, store)
         return self.lock.read(Guarded._open, self, (store, name, kind, cached))  # type: ignore[no-any-return]
 
     def _open(self, store: Store, name: str, kind: type[T], cached: Any) -> T:
@@ -200,11 +203,14 @@ def locked_subclass(kind: type[Replicated]) -> Any:
 def _locked(method: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a read method so that other threads and mutations cannot interleave with it."""
     is_single_lookup = method.__name__ in SINGLE_LOOKUP_METHODS and method is not ORMap.__getitem__
+    sorts_first = method.__name__ in (*ITERATOR_METHODS, "__len__")
 
     @wraps(method)
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
         # This inlines `SharedNodeLock.read`, because the call would cost a fifth of a read's time.
         lock = self._lock
+        if sorts_first:
+            sort_new_keys(lock, self._kernel)
         # Let the node's thread go first, so that a busy reader cannot starve it.
         queued = lock.node_thread_active and lock.wait_for_node_thread()
         try:
@@ -256,10 +262,17 @@ def _copying(kind: type[Replicated], method: Any) -> Any:
 
     @wraps(method)
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
+        sort_new_keys(self._lock, self._kernel)
         result, copy = read_or_copy(self, args, kwargs)
         return result if copy is None else method(copy, *args, **kwargs)
 
     return call
+
+
+def sort_new_keys(lock: Any, store: Store) -> None:
+    """Sort many new keys in slices, because a read would sort them all while it holds `lock`."""
+    if len(store.key_index.changed_keys or ()) > SORT_SLICE_KEYS:
+        run_slices(lock, store, store.key_index.advance)
 
 
 def run_slices(lock: Any, store: Store, advance: Callable[[], bool]) -> None:

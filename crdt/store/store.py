@@ -80,6 +80,9 @@ MAX_ATOMIC_DROP_LEAVES = 1000
 DROP_SLICE_LEAVES = 100
 """Number of leaves removed per slice of a larger value. A request may wait for several slices."""
 
+HIDE_SLICE_KEYS = 500
+"""Number of keys of an expired name that `advance_listing` hides per call, or leaves to a read."""
+
 MAX_EXTRA_STALE_KEYS = 4096
 """By how much the backlog of an index may exceed the number of keys in the store."""
 
@@ -295,6 +298,15 @@ class Store(TrackingKernel):
         for name in names:
             if name.startswith(prefix) and name in self.timed_names:
                 self.before_access(self.timed_names[name])
+
+    def advance_listing(self, prefix: bytes) -> bool:
+        """Sort or hide a slice of keys ahead of a listing of `prefix`. Return whether it did."""
+        if self.key_index.advance():
+            return True
+        for name, hidden in self.hidden.names.items():
+            if len(hidden.pending) > HIDE_SLICE_KEYS and name.startswith(prefix):
+                return not self.in_batch and self.hidden.advance(name, HIDE_SLICE_KEYS) > 0
+        return False
 
     def _finish_hiding(self, prefix: bytes) -> None:
         # The index lacks a name if all of its visible writes have yet to be revealed.

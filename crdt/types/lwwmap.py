@@ -91,10 +91,10 @@ class LWWMap(Replicated, DictMethods[Value]):
         values = {prefix + encode_key(key): normalise(value) for key, value in mapping.items()}
         if ttl is not None:
             values = {key: pack(value) for key, value in values.items()}
-        if len(values) >= MIN_PRECHECKED_WRITES:
+        if len(values) >= MIN_PRECHECKED_WRITES and self._belongs_to_store:
             # Every expiry time has the same size.
-            self._kernel.check_sizes(
-                (key, value if ttl is None else (0, value), 0) for key, value in values.items()
+            self._precheck(
+                [(key, value if ttl is None else (0, value), 0) for key, value in values.items()]
             )
         return self._put_encoded(values, ttl)
 

@@ -117,8 +117,8 @@ class ORSet(Replicated, SetMethods):
         raise KeyError("cannot pop from an empty set")
 
     def _add_all(self, keys: ElementKeys) -> Delta:
-        if len(keys) >= MIN_PRECHECKED_WRITES:
-            self._kernel.check_sizes((self._prefix + key, None, 0) for key in keys)
+        if len(keys) >= MIN_PRECHECKED_WRITES and self._belongs_to_store:
+            self._precheck([(self._prefix + key, None, 0) for key in keys])
         return self._add_keys(keys)
 
     @value_mutator()

@@ -38,14 +38,15 @@ from coterie.crdt.core.fragment import (
 )
 from coterie.crdt.core.kernel import Kernel
 from coterie.crdt.core.keys import after_prefix
-from coterie.crdt.core.mutation_lock import RUN_INLINE, MutationLock, mutator
+from coterie.crdt.core.mutation_lock import RUN_INLINE, MutationLock, mutator, value_mutator
+from coterie.crdt.core.old_pickles import restore_delta, restore_value
 from coterie.crdt.core.paths import require_type
 from coterie.crdt.core.schema import TYPES, Schema
 from coterie.crdt.core.usage_warnings import check_comparison
 from coterie.crdt.core.values import Expiring
 
 MIN_PRECHECKED_WRITES = 10_000
-"""A bulk write of this size checks its sizes before it takes the lock, in case it is refused."""
+"""A bulk write of this size checks the limits first, so that a refusal holds the lock briefly."""
 
 MAX_UNJOINED_FRAGMENTS = 64
 """A delta accumulates this many fragments before it joins them, or as many as its largest fragment
@@ -356,6 +357,8 @@ class Replicated(Schema, ABC):
         built_in = _attributes(self.view_of(self._kernel, self._prefix, self._root))
         return {name: item for name, item in _attributes(self).items() if name not in built_in}
 
+    __setstate__ = restore_value
+
     @classmethod
     def _load_copy(cls, data: bytes, replica: str, clock: HybridClock) -> Self:
         # As usual in unpickling, the constructor of a subclass does not run.
@@ -400,6 +403,18 @@ class Replicated(Schema, ABC):
         kind, prefix_length = self._root
         update = self._kernel.write(full_key, payload, stamp)
         return Delta(kind, (), full_key[prefix_length:], update)
+
+    def _precheck(self, writes: Sequence[NewWrite]) -> None:
+        """Raise if a limit certainly refuses `writes`. The caller need not hold the lock."""
+        self._kernel.check_sizes(writes)
+        # A full store that has no room for one of the writes has no room for all of them.
+        new_writes = (write for write in writes if write[0] not in self._kernel.entries)
+        self._check_write(next(new_writes, writes[0]))
+
+    @value_mutator(if_reentrant=None)
+    def _check_write(self, write: NewWrite) -> None:
+        self._require_type(write[0])
+        self._kernel.check_writes([write])
 
     def _require_type(self, key: bytes) -> None:
         """Raise `CrdtError` if this value's name, or an enclosing name, now has a different type.
@@ -556,6 +571,8 @@ class Delta:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Delta.from_bytes, (self.to_bytes(),)
+
+    __setstate__ = restore_delta
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Delta) and self.to_bytes() == other.to_bytes()

@@ -40,7 +40,7 @@ async def collect(items: Iterable[T]) -> list[T]:
 
 def prepare_names(lock: NodeLock, store: Store, prefix: bytes) -> None:
     """Sort new keys and hide the expired names under `prefix`, in slices, before a copy."""
-    run_slices(lock, store, store.key_index.advance)
+    run_slices(lock, store, lambda: store.advance_listing(prefix))
     if not store.timed_names or not lock.read(is_large, store, (prefix,)):
         return
     timed = iter(lock.read(list, store.timed_names))

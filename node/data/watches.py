@@ -479,6 +479,9 @@ class IncrementalWatch(ThrottledReader[WatchItem]):
         pause_seconds, self._pause_seconds = self._pause_seconds, 0.0
         if pause_seconds:
             await trio.sleep(pause_seconds)
+        reader = self.reader
+        while reader._needs_snapshot and reader._store.advance_listing(reader._key_prefix):
+            await trio.lowlevel.checkpoint()
         return await super().__anext__()
 
     def poll(self) -> WatchItem | NoItem:

@@ -8,8 +8,13 @@ import pytest
 from coterie import BlockingNode, Config
 from coterie.crdt import ORMap, OverLimit
 from coterie.crdt.core import key_index
+from coterie.crdt.core.errors import StoreFull
 from coterie.crdt.store import read_copy
+from coterie.crdt.store.store import HIDE_SLICE_KEYS
 from coterie.crdt.types import lwwmap, orset
+from coterie.gossip import Peer
+from coterie.gossip.expiry.deadlines import data_prefix
+from coterie.node import Node, internal_api
 from coterie.node.data import ormap_mirror, watches
 from coterie.node.threaded import base
 
@@ -70,6 +75,68 @@ def test_large_read_decodes_without_the_lock(node, read, expected):
 def test_oversized_key_in_a_bulk_write_is_refused_without_the_lock(node, kind):
     with little_locked_work(node), pytest.raises(OverLimit):
         getattr(node, kind)("refused").update(DATA | {"x" * 300: 1})
+
+
+@pytest.mark.parametrize(("kind", "options"), [("map", {}), ("map", {"ttl": 60}), ("set", {})])
+def test_full_node_refuses_a_bulk_write_without_the_lock(node, monkeypatch, kind, options):
+    monkeypatch.setattr(node._store().limits, "full", lambda: "full")
+    monkeypatch.setattr(node._store().limits, "make_room", lambda *_: False)
+    value = getattr(node, kind)(kind)
+    with little_locked_work(node), pytest.raises(StoreFull):
+        value.update(DATA | {"new": 1}, **options)
+    value.update(DATA)
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda node, _: node.names("none"),
+        lambda node, _: node.map("none"),
+        lambda _, entries: entries.value,
+        lambda _, entries: len(entries),
+        lambda _, entries: next(entries.walk()),
+    ],
+)
+def test_read_sorts_new_keys_in_slices(node, monkeypatch, read):
+    backlogs = []
+    current = key_index.KeyIndex._current
+
+    def record_backlog(index):
+        backlogs.append(index.count_stale())
+        return current(index)
+
+    entries = node.map("map")
+    monkeypatch.setattr(Peer, "do_idle_work", lambda _: False)
+    entries.update(DATA)
+    monkeypatch.setattr(key_index.KeyIndex, "_current", record_backlog)
+    read(node, entries)
+    assert max(backlogs) <= key_index.SORT_SLICE_KEYS
+
+
+def start_hiding(store, name):
+    """Queue the keys of `name` for hiding, as its expiry does, and return the queue."""
+    store.hidden.set_bounds(data_prefix(name), {store.replica: store.last_counter})
+    return store.hidden.names[data_prefix(name)].pending
+
+
+def test_threaded_listing_hides_an_expired_name_in_slices(node):
+    node.map("expired").update(DATA)
+    pending = node._lock.call(start_hiding, node._store(), "expired")
+    node.names("other")
+    assert len(pending) == len(DATA)
+    node.names("expired")
+    assert len(pending) == len(DATA) - HIDE_SLICE_KEYS
+
+
+@pytest.mark.parametrize(
+    "read", [internal_api.types, lambda node: anext(watches.IncrementalWatch(node.watch()))]
+)
+async def test_agent_listing_hides_an_expired_name_in_slices(read):
+    async with Node(Config(bind="127.0.0.1:0")) as node:
+        node.map("expired").update(DATA)
+        pending = start_hiding(internal_api.peer(node).store, "expired")
+        await read(node)
+        assert len(pending) == len(DATA) - HIDE_SLICE_KEYS
 
 
 def test_change_of_a_large_ormap_is_decoded_without_the_lock(node):
