@@ -245,3 +245,9 @@ def test_each_term_is_defined_once_in_the_glossary_or_in_a_package(modules) -> N
     for term, place in found:
         places[" ".join(term.lower().split()).removesuffix("s")].append(place)
     assert {term: each for term, each in places.items() if len(each) > 1} == {}
+
+
+def test_compatibility_package_imports_no_other_subpackage() -> None:
+    """Every subpackage imports `_compat`, so such an import would close a cycle."""
+    for path in (Path(__file__).parents[1] / "coterie" / "_compat").glob("*.py"):
+        assert not re.findall(r"(?:from|import) coterie\.(?!_compat)\w+", path.read_text()), path

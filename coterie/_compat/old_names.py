@@ -174,7 +174,7 @@ ADDED_FIELDS = {
 }
 """For each dataclass, the fields that its first release lacked, in the order of their addition."""
 
-CONVERTED_ON_UNPICKLING = {*ADDED_FIELDS, "CausalContext", "Delta", "HybridClock", "Replicated"}
+CONVERTED_ON_UNPICKLING = {*ADDED_FIELDS, "CausalContext", "HybridClock"}
 """The classes with `with_old_names` whose attributes have changed. See `old_pickles.py`."""
 
 MOVED = {
@@ -249,18 +249,18 @@ package that provides those classes today. All paths are relative to `coterie`.
 
 RENAMED_GLOBALS = {
     "crdt.fragment": {
-        "Base": "_compat.old_pickles.PickledInternals",
+        "Base": "crdt.core.old_pickles.PickledInternals",
         "Mark": "crdt.core.fragment.KeyContext",
     },
-    "crdt.kernel": {"Kernel": "_compat.old_pickles.PickledKernel"},
+    "crdt.kernel": {"Kernel": "crdt.core.old_pickles.PickledKernel"},
     "crdt.order": {
-        "KeyOrder": "_compat.old_pickles.PickledInternals",
-        "Name": "_compat.old_pickles.PickledInternals",
+        "KeyOrder": "crdt.core.old_pickles.PickledInternals",
+        "Name": "crdt.core.old_pickles.PickledInternals",
     },
     "crdt.store": {"LacksBaseline": "crdt.store.UnknownBaseline"},
     "node.config": {
         "Folder": "node.configuration.config.RelativePath",
-        "_with_settings": "_compat.old_pickles.config_from_settings",
+        "_with_settings": "node.configuration.config._unpickle_settings",
     },
     "node.errors": {
         "NoSettingError": "node.errors.UnknownSettingError",
@@ -301,7 +301,7 @@ def with_old_names(cls: Class) -> Class:
 def _restore_state(instance: object, state: object) -> None:
     from coterie._compat.old_pickles import restore_state
 
-    restore_state(instance, state)
+    restore_state(instance, state, ADDED_FIELDS)
 
 
 def _current_names(instance: object) -> set[str]:
