@@ -1,0 +1,58 @@
+"""Keeps other processes out of a data directory while a node uses it.
+
+Two processes with the same directory would share an identity. SQLite's own lock is not enough: the
+OS drops a POSIX lock as soon as the process closes any descriptor of the file, for example after
+copying it. So there is a separate lock file. Older releases without the lock file open the database
+in exclusive mode, which SQLite refuses while it is open here. Read-only programs, such as SQLite's
+backup, are allowed; see `connection_locks.py`.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from coterie.node.storage.connection_locks import (
+    DATABASE_LOCK_BYTES,
+    WAL_INDEX_LOCK_BYTES,
+    ConnectionLock,
+)
+from coterie.node.storage.files import DATABASE_FILE, LOCK_FILE, SHM_FILE, is_locked, lock_file
+
+
+class DirectoryLocks:
+    """The locks of one open directory. Raises `BlockingIOError` if the directory is in use."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._lock_file = lock_file(directory / LOCK_FILE)
+        self._connection_locks: list[ConnectionLock] = []
+
+    @property
+    def is_supported(self) -> bool:
+        """Whether the file system has `flock`. If not, the connection must be exclusive."""
+        return is_locked(self._lock_file)
+
+    @property
+    def guards_connection(self) -> bool:
+        """Whether `guard_connection` has taken its locks, and the directory is still locked."""
+        return bool(self._connection_locks) and not self._lock_file.closed
+
+    def guard_connection(self) -> None:
+        """Show other programs that the database is open."""
+        # An exclusive connection has no `SHM_FILE`.
+        if not self.is_supported:
+            return
+        for name, span in (DATABASE_FILE, DATABASE_LOCK_BYTES), (SHM_FILE, WAL_INDEX_LOCK_BYTES):
+            self._connection_locks.append(ConnectionLock(self._directory / name, span))
+
+    def release_connection(self) -> None:
+        """Let the connection checkpoint and delete the WAL when it closes."""
+        # Older versions of SQLite test only the lock on the database file, but 3.54 tests both.
+        for lock in self._connection_locks:
+            lock.release()
+
+    def close(self) -> None:
+        """Unlock the directory. In a forked child, this leaves the parent's locks in place."""
+        for lock in self._connection_locks:
+            lock.close()
+        self._lock_file.close()
