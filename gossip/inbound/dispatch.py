@@ -141,7 +141,7 @@ class Dispatcher:
             wire.SecretId: lambda msg, origin, _: keys.on_secret_id(msg, origin.reply_to),
             # The readiness of new members.
             wire.AdmissionRequest: readiness_check.responder.on_request,
-            wire.Admission: readiness_check.on_admission,
+            wire.Admission: readiness_check.receiver.on_admission,
             wire.IndirectAdmissionRequest: admission_relay.on_request,
             wire.IndirectAdmission: admission_relay.on_response,
             # The transport.

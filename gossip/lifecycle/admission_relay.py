@@ -44,7 +44,7 @@ class AdmissionRelay:
     def on_response(self, response: IndirectAdmission, origin: Origin, now: int) -> None:
         """Deliver `response` to the requester."""
         if response.requester == self._membership.me.name:
-            self._readiness_check.on_indirect_admission(response, origin.name, now)
+            self._readiness_check.receiver.on_indirect_admission(response, origin.name, now)
             return
         requester = self._membership.get(response.requester)
         author = response.responder, response.responder_epoch

@@ -59,7 +59,7 @@ def _member_table(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "members restored from disk", len(membership.restored_claims), scale.members
     yield "start times of absences", len(membership.missing_since), scale.members
     yield "suspicions", len(membership.suspicions), scale.members
-    yield "member keys", len(membership._name_by_key), scale.members
+    yield "member keys", len(membership._renames.name_by_key), scale.members
     yield "first-contact times", len(membership._known_since), scale.members
     yield "members not reported to the application", len(membership._unannounced), scale.members
     yield "inactive members", len(membership._inactive), scale.members
@@ -149,7 +149,7 @@ def _readiness(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "admissions received", len(requests._admitted), scale.members
     yield "members admitted early", len(check.responder._admitted_early), scale.members
     yield "search reports", len(check.search.reports), scale.members
-    yield "searching members", len(check._searching_members), scale.members
+    yield "searching members", len(check.receiver.searching_members), scale.members
     yield "goals of cluster data", len(peer.cluster_data._goals), MAX_GOALS
     yield "sources of shards", len(peer.placement.announcements.sources), MAX_MEMBERS
     shards = peer.rebalancer.readiness
