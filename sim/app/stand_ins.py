@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from queue import SimpleQueue
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, NamedTuple
@@ -47,6 +48,11 @@ def replaced(owner: object, name: str, value: object) -> Iterator[None]:
     finally:
         if getattr(owner, name, None) is value:
             setattr(owner, name, original)
+
+
+def intercept(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
+    """Replace the method `name` of `owner` with `wrapper`, which gets the original first."""
+    setattr(owner, name, partial(wrapper, getattr(owner, name)))
 
 
 @contextmanager

@@ -2,6 +2,19 @@
 
 Each call of a stand-in decides whether its caller is simulated. A stand-in that the application
 keeps is therefore real in other threads, in a forked child and after the run.
+
+`World.is_simulated` makes that decision. Within a run, `thread_state` says what kind of code is
+calling, and therefore what `time.sleep` does:
+
+| Caller                  | Fields that are set      | `time.sleep`                        |
+| ----------------------- | ------------------------ | ----------------------------------- |
+| Any other thread        | None                     | Is real                             |
+| A trio or asyncio task  | `world`                  | Stalls all hosts                    |
+| A blocking program      | `world`, `wait`          | Suspends only that program          |
+| A worker thread's job   | `world`, `slept_seconds` | Advances only the clocks of the job |
+
+`datetime.now` is written in C, and calls no function that could be replaced. The optional package
+time-machine intercepts it, together with `time.time`, and asks a stand-in for the time.
 """
 
 from __future__ import annotations
@@ -53,6 +66,7 @@ MAX_REAL_SLEEP_SECONDS = 0.01
 
 class _ThreadState(threading.local):
     world: World | None = None
+    """The run that this thread executes, or for which it is doing a job."""
     wait: Callable[[float], None] | None = None
     """Lets virtual seconds pass. It is set only while a blocking program is running."""
     slept_seconds: float | None = None
@@ -74,9 +88,11 @@ class World:
         self._pid: int | None = None
         """The process of the run. None unless the run is in progress."""
         self._is_real = False
+        """Whether the run has asked for real time and entropy."""
         self._streams: dict[object, Random] = {}
         self._polled_at = 0.0
         self._polls = 0
+        """The number of polls since the application last waited, as of the time `_polled_at`."""
 
     @contextmanager
     def installed(self, limit: float, *, is_real: bool) -> Iterator[None]:
@@ -93,17 +109,21 @@ class World:
             else:
                 names += ["urandom", "monotonic", "monotonic_ns"]
                 names += self._install_wall_clock(stack)
-            stand_ins = {}
-            for name in names:
-                module = os if name == "urandom" else time
-                function = getattr(module, name)
-                real = function.real if isinstance(function, StandIn) else function
-                if isinstance(real, BuiltinFunctionType):
-                    stand_ins[real] = StandIn(name, real)
-                else:
-                    self.real_functions.append(f"{module.__name__}.{name}")
-            stack.enter_context(replaced_everywhere(stand_ins))
+            stack.enter_context(replaced_everywhere(self._create_stand_ins(names)))
             yield
+
+    def _create_stand_ins(self, names: list[str]) -> dict[Any, StandIn]:
+        """Return a stand-in for each of the functions `names`, unless a test has mocked it."""
+        stand_ins = {}
+        for name in names:
+            module = os if name == "urandom" else time
+            function = getattr(module, name)
+            real = function.real if isinstance(function, StandIn) else function
+            if isinstance(real, BuiltinFunctionType):
+                stand_ins[real] = StandIn(name, real)
+            else:
+                self.real_functions.append(f"{module.__name__}.{name}")
+        return stand_ins
 
     def _install_wall_clock(self, stack: ExitStack) -> list[str]:
         """Let time-machine ask this world, or return the functions that need stand-ins instead."""
@@ -123,8 +143,12 @@ class World:
         # Other threads see the destination until the stand-in is set, so it is the present.
         traveller: Any = stack.enter_context(time_machine.travel(time.time()))
         traveller.time_ns = StandIn("time_ns", _read_real_time_ns)
-        # time-machine ends the latest travel, which may be one that the test began during the run.
-        stack.callback(time_machine.traveller_stack.sort, key=lambda each: each is traveller)
+
+        @stack.callback
+        def move_to_top() -> None:
+            # time-machine ends its latest travel, which the test may have begun during the run.
+            time_machine.traveller_stack.sort(key=lambda each: each is traveller)
+
         return []
 
     def is_simulated(self, name: str, caller: FrameType) -> bool:
@@ -147,7 +171,8 @@ class World:
         self._polled_at = now
         polls = self._polls
         is_busy_wait = polls > BUSY_WAIT_POLLS and thread_state.wait is not None
-        if polls % (BUSY_WAIT_POLLS_PER_PAUSE if is_busy_wait else MAX_POLLS_PER_INSTANT) == 0:
+        polls_per_pause = BUSY_WAIT_POLLS_PER_PAUSE if is_busy_wait else MAX_POLLS_PER_INSTANT
+        if polls % polls_per_pause == 0:
             self.sleep(BUSY_PAUSE_SECONDS)
             # The application has not waited, so the count continues.
             self._polls = polls
@@ -200,7 +225,8 @@ class World:
     def urandom(self, size: int) -> bytes:
         """Return the next `size` bytes from the stream of the caller's process."""
         host: Any = current_process.get()
-        key = (host.seed, host.name, host.boots) if hasattr(host, "boots") else (self._seed, "", 0)
+        is_on_host = hasattr(host, "boots")
+        key = (host.seed, host.name, host.boots) if is_on_host else (self._seed, "", 0)
         if key not in self._streams:
             self._streams[key] = stream(*key, "application entropy")
         return self._streams[key].randbytes(size)
@@ -252,13 +278,23 @@ def _needs_real_entropy(caller: FrameType) -> bool:
     A simulated node has its own entropy, so coterie asks only on behalf of real nodes and files. A
     module keeps what it draws during its import, such as the key of `multiprocessing`.
     """
-    modules = (module_of(frame) for frame, _ in walk_stack(caller))
-    origin = next((name for name in modules if name not in ("random", "secrets", "uuid")), "")
-    if origin.startswith("coterie.") and not origin.startswith("coterie.sim."):
-        return True
-    for name in modules:
-        if name == "coterie.sim.app.runner":
+    return _is_called_by_real_node(caller) or _is_importing(caller)
+
+
+def _is_called_by_real_node(caller: FrameType) -> bool:
+    for frame, _ in walk_stack(caller):
+        name = module_of(frame)
+        # These modules only pass the request on.
+        if name not in ("random", "secrets", "uuid"):
+            return name.startswith("coterie.") and not name.startswith("coterie.sim.")
+    return False
+
+
+def _is_importing(caller: FrameType) -> bool:
+    """Return whether `caller` is part of an import that has begun during the run."""
+    for frame, _ in walk_stack(caller):
+        if module_of(frame) == "coterie.sim.app.runner":
             break
-        if name == "importlib._bootstrap":
+        if module_of(frame) == "importlib._bootstrap":
             return True
     return False

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from coterie.crdt import LWWMap
-from coterie.sim.app import SimulatedCluster, history, run
+from coterie.sim.app import SimulatedCluster, history, recorders, run
 from coterie.sim.app.runner import current_run
 
 
@@ -281,7 +281,7 @@ def test_recording_changes_no_trace_hash(monkeypatch):
             await trio.sleep(8)
 
     recorded = run(main).trace_hash
-    monkeypatch.setattr(history.History, "attach", lambda *_: None)
+    monkeypatch.setattr(recorders.Recorders, "attach", lambda *_: None)
     assert run(main).trace_hash == recorded
 
 
@@ -293,7 +293,8 @@ def test_history_keeps_only_the_ends_of_large_values():
             await cluster["n0"].sharded("pages").put("home", page.encode())
             recorded = current_run().history
             assert ["x>" in repr(write.value) for write in recorded.writes] == [True, True]
-            assert "x" * 1000 not in repr((recorded.writes, recorded._shard_callers))
+            calls = current_run().recorders._shards._shard_callers
+            assert "x" * 1000 not in repr((recorded.writes, calls))
 
     run(main)
 
