@@ -215,7 +215,7 @@ class Candidacy:
                         leader = agent.get(*self._path)
             except AgentUnreachableError as error:
                 # Another member may be elected at any moment, even if the renewal was applied.
-                return NodeError(f"cannot reach {agent.agent}", why=error.why)
+                return NodeError("cannot reach the agent", why=error.why)
             except NodeError as error:
                 # The error may be transient, for example while the token file is being rewritten.
                 if time.monotonic() > deadline:
