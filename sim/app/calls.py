@@ -32,9 +32,9 @@ from coterie.sim.app.writes import Place, names_of
 Method = Callable[..., Any]
 
 READS: dict[type, str] = {
-    crdt.LWWMap: "__iter__ __len__ range walk prefix oldest",
+    crdt.LWWMap: "__iter__ __len__ range walk prefix oldest value",
     crdt.ORMap: "__iter__ __len__ value",
-    crdt.ORSet: "__iter__ __len__ walk pop",
+    crdt.ORSet: "__iter__ __len__ walk pop value",
     crdt.BoundedCounter: "value rights",
     crdt.PNCounter: "value",
     crdt.GCounter: "value",

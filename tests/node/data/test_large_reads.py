@@ -9,6 +9,7 @@ from coterie import BlockingNode, Config
 from coterie.crdt import ORMap, OverLimit
 from coterie.crdt.core import key_index
 from coterie.crdt.core.errors import StoreFull
+from coterie.crdt.core.values import key_to_element
 from coterie.crdt.store import read_copy
 from coterie.crdt.store.store import HIDE_SLICE_KEYS
 from coterie.crdt.types import lwwmap, orset
@@ -185,3 +186,20 @@ def test_name_tree_includes_the_writes_between_its_slices(monkeypatch):
         pass
     del entries["z"]
     assert len(entries) == 10
+
+
+def test_presence_entries_are_decoded_without_the_lock(node, monkeypatch):
+    room = node.presence("room")
+    room.add("ann")
+    was_locked = []
+
+    def decode(key):
+        was_locked.append(node._lock.held_by_caller)
+        return key_to_element(key)
+
+    for package in ("gossip", "node"):
+        monkeypatch.setattr(f"coterie.{package}.coordination.presence.key_to_element", decode)
+    assert list(room) == ["ann"]
+    assert room.by_member() == {node.name: ["ann"]}
+    room.watch().close()
+    assert was_locked == [False, False]
