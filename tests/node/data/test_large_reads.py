@@ -191,6 +191,7 @@ def test_name_tree_includes_the_writes_between_its_slices(monkeypatch):
 def test_presence_entries_are_decoded_without_the_lock(node, monkeypatch):
     room = node.presence("room")
     room.add("ann")
+    assert len(room) == 1
     was_locked = []
 
     def decode(key):
