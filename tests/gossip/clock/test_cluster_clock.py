@@ -253,3 +253,20 @@ def test_agreeing_clocks_confirm_the_time_only_as_a_majority():
         clock.on_reading(f"n{number}", clock.respond(request.request_id))
     assert clock.confirmed_time() == 10**18
     assert clock.request_reading("n10") is None
+
+
+def test_correction_after_a_suspend_waits_until_a_majority_confirms_the_time():
+    """An entry that is corrected under a wrong time would later be moved into the past."""
+    uptime = 0
+    error = 0
+    clock = ClusterClock(
+        lambda: START + uptime + error, lambda: uptime, lambda: 1, expected=lambda: 3
+    )
+    uptime = SUSPEND_THRESHOLD_NS + SECOND
+    error = 3600 * SECOND
+    clock()
+    assert clock.correction(clock.steps) is None
+
+    request = clock.request_reading("b")
+    clock.on_reading("b", clock.respond(request.request_id))
+    assert clock.correction(clock.steps) == error

@@ -105,3 +105,9 @@ def test_large_datagrams_continue_in_a_session_that_needs_an_introduction():
     components = pair.writer.components
     components.outbox.introduce_again(components.membership.get("b"))
     assert len(pair.replicate()) < 12
+
+
+def test_link_that_has_just_become_slow_is_not_probed():
+    pair = Pair()
+    pair.delay_between = lambda *_: 0.06
+    assert max(pair.replicate(size=30_000)) <= MAX_DATAGRAM

@@ -161,3 +161,11 @@ def test_log_keeps_what_a_member_with_a_disk_misses_for_a_minute_after_its_leave
     assert not stayer.store.needs_range_sync(leaver.context())
     net.run(15)
     assert not stayer.store.log
+
+
+def test_delayed_commit_leaves_the_disk_a_quarter_of_the_promised_second(net):
+    reader = net.peers["n1"]
+    write(net, net.peers["n0"], 1)
+    net.run(0.75)
+    assert reader.map("m")["key"] == 1
+    assert committed(reader) == reader.context()
