@@ -2,7 +2,7 @@
 
 from hypothesis import settings
 
-from tests.crdt.conftest import PROFILE
+from tests.hypothesis_profiles import PROFILE
 
 SCALE = 1 if PROFILE == "ci" else settings().max_examples // 12
 """The multiplier for slow tests. The CI profile raises only the minimum number of examples."""

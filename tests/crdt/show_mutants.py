@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from time import perf_counter
 
-import tests.crdt.conftest  # noqa: F401  # Use the same examples as the test suite.
+import tests.hypothesis_profiles  # noqa: F401  # Use the same examples as the test suite.
 from tests.crdt.mutants import MUTANTS
 
 
