@@ -11,11 +11,11 @@ import os
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from time import perf_counter
 from typing import Any
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from coterie.gossip import Address, Peer, Timing, Transmit
 from coterie.node import Config, Node
@@ -27,8 +27,6 @@ from tests.ports import reserve_port
 pytestmark = pytest.mark.skipif(not error_queue.AVAILABLE, reason="only Linux has error queues")
 
 LOOPBACKS = ["127.0.0.1", "::1"]
-MAX_ERROR_LATENCY_SECONDS = 0.05
-"""The maximum time from sending to a closed port until the peer is notified."""
 
 
 @pytest.fixture(params=LOOPBACKS)
@@ -142,7 +140,7 @@ class RecordingSocket:
         return getattr(self.real, name)
 
     def sendto(self, data: bytes, address: tuple[str, int], /) -> int:
-        self.sent[data] = perf_counter()
+        self.sent[data] = trio.current_time()
         return int(self.real.sendto(data, address))
 
     def recvfrom(self, size: int, /) -> Any:
@@ -184,10 +182,14 @@ async def join_and_crash(node: Node, host: str) -> None:
 
 
 async def test_probe_to_a_closed_port_is_reported_promptly_with_the_exact_datagram(
-    host: str,
+    host: str, mock_clock: MockClock
 ) -> None:
+    mock_clock.rate = 1
     async with Node(config(host)) as node:
         await join_and_crash(node, host)
+        # From here on, time passes only when all tasks wait and no socket has woken a task.
+        mock_clock.rate = 0
+        mock_clock.autojump_threshold = 0
         peer, sock = node._runtime.peer, record_socket(node)
         assert peer is not None
         # On a busy host, late timers would add probes that are not pending.
@@ -200,7 +202,7 @@ async def test_probe_to_a_closed_port_is_reported_promptly_with_the_exact_datagr
         )
 
         def record_error(quoted: bytes, now: int) -> None:
-            received.append((quoted, perf_counter()))
+            received.append((quoted, trio.current_time()))
             refused(quoted, now)
 
         peer.report_port_unreachable = record_error  # type: ignore[method-assign]
@@ -218,8 +220,7 @@ async def test_probe_to_a_closed_port_is_reported_promptly_with_the_exact_datagr
         assert {target for _, target in probes} == {"ghost"}
         for quoted, at in received:
             # A KeyError here means that the quoted bytes differ from the sent datagram.
-            latency = at - sock.sent[quoted]
-            assert latency < MAX_ERROR_LATENCY_SECONDS, f"it took {latency:.3f} s"
+            assert at == sock.sent[quoted], "the report must not wait for a timer"
 
 
 async def test_icmp_errors_do_not_cause_a_busy_loop(host: str) -> None:
