@@ -145,6 +145,8 @@ def test_cancelled_start_cleans_up(caplog):
 def test_node_survives_its_event_loop_being_closed():
     a = AsyncioNode(config("a"))
     loop = asyncio.new_event_loop()
+    reports = []
+    loop.set_exception_handler(lambda _, context: reports.append(context["message"]))
     loop.run_until_complete(a.start())
     a.answer("topic", lambda _: 1)
     waiting = loop.create_task(anext(a.events()))
@@ -153,8 +155,11 @@ def test_node_survives_its_event_loop_being_closed():
     a.counter("visits").increment()
     with BlockingNode(config("b", a)) as b:
         assert list(b.query("topic", where=["a"], timeout=0.5)) == []
-    del waiting
     asyncio.run(a.close())
+    # A task cannot finish on a closed loop. Collect the task here, and not during a later test.
+    del waiting
+    gc.collect()
+    assert reports == ["Task was destroyed but it is pending!"]
 
 
 def test_wrong_node_class_error_names_the_right_class():
