@@ -125,3 +125,13 @@ def test_reads_leave_a_mass_expiry_of_concurrent_writes_to_the_driver():
         now += SECOND
         assert len(store.open("m", LWWMap)) == len(store.open("s", ORSet)) == expected
         assert not store.expiries.hidden
+
+
+def test_length_of_an_ormap_omits_a_few_overdue_keys_among_many_live_keys():
+    now = 10**18
+    table = Store("a", HybridClock(lambda: now)).open("m", ORMap)
+    table.set("live").update(range(100))
+    table.set("expired").add(1, ttl=1)
+    now += 2 * SECOND
+    with patch("coterie.crdt.core.expiry.MAX_KEYS_HIDDEN_BY_READ", 0):
+        assert len(table) == 1

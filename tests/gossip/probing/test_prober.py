@@ -211,3 +211,15 @@ def test_pending_challenges_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None
     for name in NAMES:
         harness.membership.apply(claim(name, epoch=WALL + 5, holder="heir"), 0)
     assert len(harness.prober._challenges) == 2
+
+
+def test_direct_ack_clears_the_report_of_a_failed_probe() -> None:
+    harness = ProberHarness("a", "b")
+    target, (relay,) = harness.run_to_indirect_probes()
+    harness.ack(harness.probes[0][0], relay)
+    assert harness.prober.failed_probes() == {target: True}
+    for _ in range(3):
+        harness.probes.clear()
+        harness.run_to_first_probe()
+        harness.ack(*harness.probes[-1])
+    assert harness.prober.failed_probes() == {}

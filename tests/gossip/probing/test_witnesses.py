@@ -248,6 +248,17 @@ def test_accuser_recruits_new_witnesses_and_sends_them_the_accusation() -> None:
     assert suspicion.accusers.keys() == {"me", witness}
 
 
+def test_witnesses_are_recruited_while_one_confirmation_is_missing() -> None:
+    harness = ProberHarness(*NAMES)
+    target, relays = harness.run_to_indirect_probes()
+    for witness in relays[: TIMING.confirmations - 1]:
+        harness.nack(witness, target)
+    harness.requests.clear()
+    harness.run_until(harness.now + TIMING.probe_interval // 2)
+    assert len(harness.suspicion(target).accusers) == TIMING.confirmations
+    assert {request.target for _, request in harness.requests} == {target}
+
+
 def test_no_witnesses_are_recruited_once_there_are_enough_confirmations() -> None:
     harness = ProberHarness(*NAMES)
     start_suspicion(harness)
