@@ -186,4 +186,4 @@ def test_nested_mutation_is_found_behind_a_helper():
         def add_two(self):
             return self.update([1, 2])
 
-    assert nested_mutations(Tags) == {("add_two", "_add_all")}
+    assert nested_mutations(Tags) == {("add_two", "_add_keys"), ("add_two", "_check_write")}
