@@ -21,7 +21,7 @@ def count_alive(node):
 @pytest.mark.long
 @pytest.mark.timeout(3600)
 def test_two_hundred_members_replicate_through_a_partition():
-    """This takes about ten CPU minutes, because one process does the work of all members."""
+    """This takes many CPU minutes, because one process does the work of all members."""
 
     async def main():
         async with SimulatedCluster(MEMBERS, data_dir=None) as cluster:
