@@ -4,6 +4,9 @@ Each request and each response has a whole context, which grows with the number 
 confirmation completes a handoff, so a leaver in a large cluster first asks only the members that it
 polls. These may all be unreachable, so a handoff that takes longer than `Timing.pull_delay` asks
 all members at that interval.
+
+A leaver with a disk may therefore not learn that all members have its data. Its handoff record
+(`FinalWrites.hand_off`) then lets the other members find that out themselves.
 """
 
 from __future__ import annotations
@@ -28,10 +31,10 @@ class ContextRequests:
         self._asked: dict[str, CausalContext | None] = {}
         """The members that were asked about the current goal, each with its report at that time."""
 
-    def on_final_writes(self, now: int, *, needs_all: bool) -> None:
-        """Let the next attempt ask again. `needs_all` says that every member's response matters."""
+    def on_final_writes(self, now: int) -> None:
+        """Let the next attempt ask again, because the goal has grown."""
         self._asked.clear()
-        if needs_all or self._has_asked_all:
+        if self._has_asked_all:
             self._ask_all_at = now
 
     def send(self, preferred: set[str], now: int) -> None:

@@ -5,7 +5,6 @@ from unittest.mock import patch
 import pytest
 
 from coterie.crdt import CausalContext
-from coterie.gossip.member import has_unsent
 from coterie.gossip.replication.departures import Departures
 from coterie.gossip.replication.push_sender import PushSender
 from tests.gossip.virtual_network import VirtualNetwork, address_of
@@ -49,6 +48,7 @@ def test_leaver_asks_few_members_and_those_without_a_report():
     assert last in asked
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("disks", [False, True])
 def test_leaver_finds_the_only_member_that_it_can_reach(disks):
     net, peers = cluster_of_writers(disks=disks)
@@ -64,13 +64,20 @@ def test_leaver_finds_the_only_member_that_it_can_reach(disks):
     assert "last" in net.peers[reachable].set("writers").value
 
 
-def test_leaver_with_a_disk_learns_that_all_members_have_its_data():
-    net, peers = cluster_of_writers(disks=True)
-    asked = write_and_leave(net, peers[0], limit=0.2)
+@pytest.mark.slow
+def test_leaver_with_a_disk_sends_few_requests_and_holds_back_no_tombstone():
+    net, (leaver, *others) = cluster_of_writers(disks=True)
+    net.jitter = 0.002
+    others[0].map("entries")["key"] = 1
+    net.run(1)
+    asked = write_and_leave(net, leaver, limit=0.2)
     assert len(asked) < 2 * MEMBERS
-    assert not has_unsent(peers[0].components.replication._membership.me.extensions)
+    del others[0].map("entries")["key"]
+    net.until(lambda: all(peer.map("entries").residue == 0 for peer in others), 120)
+    assert not any(peer.stability.awaited(net.now) for peer in others)
 
 
+@pytest.mark.slow
 def test_partition_causes_few_truncations_and_one_baseline_per_side(monkeypatch):
     monkeypatch.setattr("coterie.gossip.replication.baselines.MAX_CONTEXT_WIDTH", 2)
     net, peers = cluster_of_writers()
