@@ -141,7 +141,13 @@ class Waiter:
                 return
 
 
-class VirtualSimpleQueue(queue.Queue[Any]):
+class _AcceptsRealQueues(type):
+    def __instancecheck__(cls, instance: object) -> bool:
+        is_real = cls is VirtualSimpleQueue and isinstance(instance, SimpleQueue)
+        return is_real or super().__instancecheck__(instance)
+
+
+class VirtualSimpleQueue(queue.Queue[Any], metaclass=_AcceptsRealQueues):
     """Replaces `SimpleQueue` for the application, because that class waits in C code."""
 
     def __new__(cls, *_args: object, **_kwargs: object) -> Any:

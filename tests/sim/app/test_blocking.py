@@ -269,8 +269,10 @@ def test_waits_of_threading_are_virtual(wait):
 
 def test_simple_queue_waits_in_virtual_time():
     waited = []
+    real = SimpleQueue()
 
     def program(node):
+        assert isinstance(real, queue.SimpleQueue)
         start = time.monotonic()
         for inbox in (queue.SimpleQueue(), SimpleQueue[int]()):
             with suppress(queue.Empty):
