@@ -164,13 +164,17 @@ class KeyIndex:
         if len(self._all_keys()) > SORT_SLICE_KEYS:
             self._current()
 
+    def has_backlog(self, total: int) -> bool:
+        """Return whether `advance` has work, given `total` keys. This needs no lock."""
+        pending = total
+        for index in self._index_slot:
+            pending = len(index.backlog or ()) + len(index.changed_keys)
+        return pending > SORT_SLICE_KEYS
+
     def advance(self) -> bool:
         """Insert `SORT_SLICE_KEYS` keys if more than that are pending. Return whether it did."""
         all_keys = self._all_keys()
-        pending = len(all_keys)
-        for index in self._index_slot:
-            pending = len(index.backlog or ()) + len(index.changed_keys)
-        if pending <= SORT_SLICE_KEYS:
+        if not self.has_backlog(len(all_keys)):
             return False
         index = self._check_out(SORT_SLICE_KEYS)
         if index.backlog is None:

@@ -25,7 +25,6 @@ from weakref import WeakValueDictionary
 
 from coterie._compat.old_names import with_old_names
 from coterie.crdt.core.errors import CrdtError
-from coterie.crdt.core.key_index import SORT_SLICE_KEYS
 from coterie.crdt.core.keys import encode_component, encode_key
 from coterie.crdt.types import builtin_methods
 from coterie.crdt.types.lwwmap import LWWMap
@@ -271,7 +270,7 @@ def _copying(kind: type[Replicated], method: Any) -> Any:
 
 def sort_new_keys(lock: Any, store: Store) -> None:
     """Sort many new keys in slices, because a read would sort them all while it holds `lock`."""
-    if len(store.key_index.changed_keys or ()) > SORT_SLICE_KEYS:
+    if store.key_index.has_backlog(len(store.entries)):
         run_slices(lock, store, store.key_index.advance)
 
 

@@ -98,7 +98,8 @@ def test_full_node_refuses_a_bulk_write_without_the_lock(node, monkeypatch, kind
         lambda _, entries: next(entries.walk()),
     ],
 )
-def test_read_sorts_new_keys_in_slices(node, monkeypatch, read):
+@pytest.mark.parametrize("is_loading", [False, True])
+def test_read_sorts_new_keys_in_slices(node, monkeypatch, read, is_loading):
     backlogs = []
     current = key_index.KeyIndex._current
 
@@ -109,6 +110,10 @@ def test_read_sorts_new_keys_in_slices(node, monkeypatch, read):
     entries = node.map("map")
     monkeypatch.setattr(Peer, "do_idle_work", lambda _: False)
     entries.update(DATA)
+    if is_loading:
+        # After a start, the node has only begun to sort the stored keys.
+        node._lock.call(node._store().key_index.invalidate)
+        node._lock.call(node._store().key_index.advance)
     monkeypatch.setattr(key_index.KeyIndex, "_current", record_backlog)
     read(node, entries)
     assert max(backlogs) <= key_index.SORT_SLICE_KEYS
