@@ -119,9 +119,14 @@ class _Rounds:
         if self._members_ahead():
             with trio.move_on_at((trio.current_time() + self._deadline) / 2):
                 await _catch_up(self._node, self._caught_up)
-            if await _remove_from_store(self._node, self._target):
-                self._has_removed = True
+            peer = self._node.active_peer()
+            has_data = any(map(peer.store.live_writes, store_keys(peer, self._target)))
+            self._has_removed |= has_data
+            # Every removal spreads the key again, even to a member that has confirmed and is about
+            # to leave. A later round therefore removes only if a write has arrived or still may.
+            if has_data or self._members_ahead() or not self._confirmations:
                 self._confirmations.clear()
+                await _remove_from_store(self._node, self._target)
         # The shards would skip the key 42, although the caller probably means their entry "42".
         is_skipped = not self._has_removed and not self._target.may_be_sharded
         if is_skipped and is_sharded(self._node.active_peer(), self._target.name):
@@ -184,10 +189,9 @@ async def _catch_up(node: NodeContext, caught_up: set[Process]) -> None:
         await node.driver.wait_for_datagrams(POLL_SECONDS)
 
 
-async def _remove_from_store(node: NodeContext, target: ErasureTarget) -> bool:
-    """Remove the local leaves of `target`, and return whether there were any."""
+async def _remove_from_store(node: NodeContext, target: ErasureTarget) -> None:
+    """Remove the local leaves of `target`."""
     peer = node.active_peer()
-    had_leaves = any(map(peer.store.live_writes, store_keys(peer, target)))
     # `delete_map_key` writes a tombstone, which also defeats an older put that has not arrived yet.
     # The tombstone contains the key, which the erasure of a sharded entry must not spread to all
     # members. It is therefore omitted if the name belongs only to a sharded map.
@@ -195,7 +199,6 @@ async def _remove_from_store(node: NodeContext, target: ErasureTarget) -> bool:
     if not target.is_prefix and not is_only_sharded:
         node.apply(delete_map_key, peer.store, target.name, target.key)
     await _remove_keys(node, store_keys(node.active_peer(), target))
-    return had_leaves
 
 
 def _has_name(store: Store, name: str) -> bool:

@@ -1,8 +1,11 @@
 """An erasure is complete only if it has removed the writes that its member had missed."""
 
+from unittest.mock import patch
+
 import pytest
 import trio
 
+from coterie.node.erasure import coordinator
 from coterie.sim.app import SimulatedCluster
 from tests.node.simulated import simulated
 
@@ -51,3 +54,28 @@ async def test_lost_update_blocks_only_the_erasure_of_the_keys_that_follow_it(na
         cluster["n0"].force_leave("n2", disk_gone=True)
         assert (await cluster["n0"].erase(name, timeout=20)).complete == is_complete
         assert not cluster["n1"].set(name)
+
+
+@simulated
+async def test_later_round_does_not_return_the_key_to_a_member_that_has_confirmed():
+    request_confirmations = coordinator._request_confirmations
+    rounds = []
+
+    async def restart_and_leave(*args):
+        if len(rounds) == 1:
+            await cluster["n0"].sync(acks="all", timeout=5)
+            await cluster.leave("n1")
+        rounds.append(await request_confirmations(*args))
+        if len(rounds) == 1:
+            # The new process causes a second round.
+            await cluster.leave("n2")
+            await (await cluster.restart("n2")).wait_ready(timeout=10)
+        return rounds[-1]
+
+    async with SimulatedCluster(3) as cluster:
+        cluster["n0"].map("users")["ann@example.com"] = 1
+        await cluster.converged(60)
+        with patch.object(coordinator, "_request_confirmations", restart_and_leave):
+            assert (await cluster["n0"].erase("users", key="ann@example.com", timeout=60)).complete
+        assert len(rounds) > 1
+        assert "ann@example.com" not in repr(cluster._hosts["n1"].files)
