@@ -52,7 +52,7 @@ def test_json_goes_to_stdout_and_progress_to_stderr(
             assert beside["ratio"] > 0
     put, *_ = measurements.values()
     assert [beside["peer"] for beside in put["beside"]] == ["pycrdt"]
-    assert put["bar"] == "≥ 1.5× pycrdt (target 3×)"
+    assert put["bar"] == "≥ 1.5× pycrdt"
     assert printed.err.count("crdt: ") == 16
 
 

@@ -130,7 +130,7 @@ SCENARIO_MUTANTS = {
     "tombstones": {
         "stable-without-absent-members": Bug(
             "gossip.replication.stability:Stability._stable_context",
-            "(*running, *absent)",
+            "(*absent, *running)",
             "running",
         ),
         "eviction-collects-tombstones": Bug(

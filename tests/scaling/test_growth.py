@@ -19,7 +19,7 @@ import trio
 from coterie import Node
 from coterie.node.concurrency import starvation
 from coterie.sim.app import SimulatedCluster, run
-from coterie.sim.app.history import History
+from coterie.sim.app.recorders import Recorders
 from tests.scaling.dimensions import DIMENSIONS
 from tests.scaling.operations import NOT_MEASURED, OPERATIONS, WHOLE_STORE_OPERATIONS
 
@@ -61,7 +61,7 @@ def _count_only_the_operations(monkeypatch):
     # The starvation guard runs at intervals of real time, and so more often on a busy host.
     monkeypatch.setattr(starvation, "WINDOW_SECONDS", math.inf)
     # The simulator reads the whole counter after each increment, to explain a failed run.
-    monkeypatch.setattr(History, "attach", lambda *_: None)
+    monkeypatch.setattr(Recorders, "attach", lambda *_: None)
 
 
 class Service:

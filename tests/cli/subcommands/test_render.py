@@ -63,6 +63,11 @@ backend web
 class PortEchoHandler(BaseHTTPRequestHandler):
     """Responds with the port number of its server."""
 
+    def handle(self):
+        # A health check may hang up after the status line, and the server would print that error.
+        with suppress(ConnectionError):
+            super().handle()
+
     def do_GET(self):
         text = str(self.server.server_port).encode()
         self.send_response(200)
