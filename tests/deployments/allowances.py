@@ -63,7 +63,8 @@ A9. A recovery gets `WAIT_TIMEOUT_SECONDS` for each step, and so does a start.
 A10. After a fault, rights of a bounded counter may have no heir (DATA-42).
 A11. A member counts toward the copies that other members promise from `DISCOVERY_SECONDS` after it
     has become ready, not counting faults. A saved session must reach all of those members only if
-    the saving member is ready, and no fault is near.
+    the saving member is ready, and no fault is near. As the guarantees say, it need not reach a
+    member that the saving member suspects, which can happen on a slow link with packet loss.
 A12. Near a fault, a node may start without the data after `SEED_WAIT_SECONDS` if it, or a
     member that starts with it, may give up (A5). A paused start has no time limit.
     The data of a large setup can fill a link for more than `READY_TIMEOUT_SECONDS`. The calls of a

@@ -77,13 +77,23 @@ class Promises:
             self._fail(f"{call}, which has no disk, returned before any of {holders} committed")
 
     @_if_simulated
-    def check_everywhere(self, writer: Process, call: str, writes: list[Write], began) -> None:
+    def check_session(self, writer: Process, write: Write) -> None:
+        """Check that a saved session has reached the members that `writer` does not suspect."""
+        members = writer.runtime.peer.members()
+        suspects = [each.name for each in members if each.state == "suspect"]  # A11
+        call = f"the save of a session at {writer}"
+        self.check_everywhere(writer, call, [write], write.began, suspects)
+
+    @_if_simulated
+    def check_everywhere(
+        self, writer: Process, call: str, writes: list[Write], began, skipped=()
+    ) -> None:
         """Check that the disk of `writer`, and the members that it lists, have `writes`."""
         dots = _dots(writes)
         if not self._saved(writer).covers(dots):
             self._fail(f"{call} returned before the local commit")
         for process in self._timeline.known_to(writer, began):
-            if not _seen(process).covers(dots):
+            if process.name not in skipped and not _seen(process).covers(dots):
                 self._fail(f"{call} returned before {process} had the writes")
 
     @_if_simulated

@@ -63,8 +63,7 @@ class Values(Workload):
         if write := writes.get(containers.Sessions):
             await process.call_async(_wait_like_a_session, write.dots, self._timeout)
             if process.ready_at <= write.began and not self._timeline.has_fault_since(write.began):
-                call = f"the save of a session at {process}"
-                self._promises.check_everywhere(process, call, [write], write.began)
+                self._promises.check_session(process, write)
 
     def change_all(self, process: Process) -> None:
         for kind in self._current:
