@@ -182,7 +182,7 @@ class Soak:
         found: list[str] = []
         for agent in self.agents:
             # The test's own connections must not count as growth.
-            agent._close_clients()
+            agent.client.close()
 
         def is_small() -> bool:
             now[:] = [figures(agent) for agent in self.agents[:VETERANS]]
