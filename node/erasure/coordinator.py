@@ -16,11 +16,9 @@ still have the erased keys (`has_tombstones`), for which absent members it keeps
 
 from __future__ import annotations
 
-from itertools import islice
-
 import trio
 
-from coterie.crdt import CausalContext, Store
+from coterie.crdt import CausalContext
 from coterie.crdt.core.keys import unsupported_key_message
 from coterie.crdt.maintenance.erasure import delete_map_key, write_barrier
 from coterie.crdt.store.store import MAX_ATOMIC_DROP_LEAVES
@@ -195,15 +193,10 @@ async def _remove_from_store(node: NodeContext, target: ErasureTarget) -> None:
     # `delete_map_key` writes a tombstone, which also defeats an older put that has not arrived yet.
     # The tombstone contains the key, which the erasure of a sharded entry must not spread to all
     # members. It is therefore omitted if the name belongs only to a sharded map.
-    is_only_sharded = is_sharded(peer, target.name) and not _has_name(peer.store, target.name)
+    is_only_sharded = is_sharded(peer, target.name) and not peer.store.has_name(target.name)
     if not target.is_prefix and not is_only_sharded:
         node.apply(delete_map_key, peer.store, target.name, target.key)
     await _remove_keys(node, store_keys(node.active_peer(), target))
-
-
-def _has_name(store: Store, name: str) -> bool:
-    # A name sorts before the longer names that start with it.
-    return name in dict(islice(store.types(name), 1))
 
 
 async def _remove_keys(node: NodeContext, keys: list[bytes]) -> None:
