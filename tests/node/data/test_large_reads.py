@@ -80,8 +80,8 @@ def test_oversized_key_in_a_bulk_write_is_refused_without_the_lock(node, kind):
 
 @pytest.mark.parametrize(("kind", "options"), [("map", {}), ("map", {"ttl": 60}), ("set", {})])
 def test_full_node_refuses_a_bulk_write_without_the_lock(node, monkeypatch, kind, options):
-    monkeypatch.setattr(node._store().limits, "full", lambda: "full")
-    monkeypatch.setattr(node._store().limits, "make_room", lambda *_: False)
+    monkeypatch.setattr(node._started_store().limits, "full", lambda: "full")
+    monkeypatch.setattr(node._started_store().limits, "make_room", lambda *_: False)
     value = getattr(node, kind)(kind)
     with little_locked_work(node), pytest.raises(StoreFull):
         value.update(DATA | {"new": 1}, **options)
@@ -112,8 +112,8 @@ def test_read_sorts_new_keys_in_slices(node, monkeypatch, read, is_loading):
     entries.update(DATA)
     if is_loading:
         # After a start, the node has only begun to sort the stored keys.
-        node._lock.call(node._store().key_index.invalidate)
-        node._lock.call(node._store().key_index.advance)
+        node._lock.call(node._started_store().key_index.invalidate)
+        node._lock.call(node._started_store().key_index.advance)
     monkeypatch.setattr(key_index.KeyIndex, "_current", record_backlog)
     read(node, entries)
     assert max(backlogs) <= key_index.SORT_SLICE_KEYS
@@ -127,7 +127,7 @@ def start_hiding(store, name):
 
 def test_threaded_listing_hides_an_expired_name_in_slices(node):
     node.map("expired").update(DATA)
-    pending = node._lock.call(start_hiding, node._store(), "expired")
+    pending = node._lock.call(start_hiding, node._started_store(), "expired")
     node.names("other")
     assert len(pending) == len(DATA)
     node.names("expired")
