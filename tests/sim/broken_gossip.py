@@ -24,6 +24,7 @@ from coterie.gossip.members.membership import Membership
 from coterie.gossip.members.quorum import Debounced
 from coterie.gossip.members.reconnect import Reconnect
 from coterie.gossip.members.rumors import Rumors
+from coterie.gossip.members.seed_watch import SeedWatch
 from coterie.gossip.members.suspicion import Suspicion
 from coterie.gossip.members.table_hashes import TableHashes
 from coterie.gossip.persistence import Persistence
@@ -66,6 +67,8 @@ def accuser_raises_incarnation(patch: Any) -> None:
 def never_reconnects(patch: Any) -> None:
     """Never reconnect to failed members, so that partitions do not heal."""
     patch.setattr(Reconnect, "_reconnect_round", lambda self, now: self.start(now))
+    # The join requests to a failed seed would also heal a partition.
+    patch.setattr(SeedWatch, "_poll", lambda self, now: None)
 
 
 def suspicion_never_expires(patch: Any) -> None:
