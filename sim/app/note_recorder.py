@@ -10,9 +10,7 @@ from coterie.gossip.coordination.presence import PresenceEntry
 from coterie.sim.app.history import History, Process
 from coterie.sim.app.stand_ins import intercept
 from coterie.sim.app.wording import abbreviate
-from coterie.sim.app.writes import (
-    Place,
-)
+from coterie.sim.app.writes import Place
 
 
 class NoteRecorder:
