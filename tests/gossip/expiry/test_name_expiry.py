@@ -290,6 +290,23 @@ def test_member_that_missed_an_extension_only_hides_the_name(isolated, seconds):
     assert is_clean(net)
 
 
+@pytest.mark.parametrize("seconds", [None, 1000])
+@pytest.mark.parametrize("sets_deadline", [False, True])
+def test_member_that_wrote_before_an_extension_arrived_shows_later_writes(seconds, sets_deadline):
+    net, (a, b, c) = nearly_expired()
+    net.cut(["n0", "n2"], ["n1"])
+    expire(net, b, "quota", seconds)
+    net.run(2.5)
+    # The others have confirmed the expiry, so the extension is too late (DATA-49).
+    b.counter("quota").increment(10)
+    c.counter("quota").increment(100)
+    if sets_deadline:
+        expire(net, c, "quota", 1000)
+    net.heal()
+    net.until(lambda: a.store.context == b.store.context == c.store.context, 5)
+    assert values(net) == {110}
+
+
 def test_increment_after_a_deadline_that_its_writer_never_knew_survives():
     net, (a, _, c) = cluster()
     c.counter("quota").increment(100)
