@@ -84,6 +84,8 @@ A16. An exact limiter may lose quota that members have lent to each other, and a
     is killed, has no disk or starts from an old copy (COORD-17).
 A17. If a new cluster loses its majority before a survivor has compared its clock with a majority,
     the survivors may keep expired data until the lost members return.
+A18. If a killed process's update was lost although later updates arrived, the tombstones of those
+    later updates stay. No member can rule out that the lost update will still arrive.
 
 Real processes cannot be inspected at one instant, so the soak omits `promises.py`, `garbage.py`,
 pauses, and the operations that need the thresholds of `thresholds.py`.

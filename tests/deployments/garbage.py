@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from trio import current_time
 
+from coterie.crdt import Store
 from coterie.crdt.core.expiry import EXPIRY_UNIT_NS
-from coterie.crdt.core.fragment import PAYLOAD, Entry
-from coterie.crdt.core.values import expiry_of
+from coterie.crdt.core.fragment import PAYLOAD, Entry, dot_of
+from coterie.crdt.core.values import REMOVED, expiry_of
 from coterie.gossip.sharding import expiry
 from coterie.gossip.timing import SECOND
 from tests.deployments.simulated_fleet import SimulatedProcess as Process
@@ -31,10 +32,26 @@ def find_sharded_entries(process: Process, before: float) -> list[bytes]:
     ]
 
 
-def find_names(process: Process, names: list[str]) -> list[bytes]:
-    """Return the keys of the data, the deadlines and the cutoffs of `names`."""
+def find_names(process: Process, names: list[str], killed: list[Process]) -> list[bytes]:
+    """Return the keys of the data, the deadlines and the cutoffs of `names`.
+
+    Leave out the tombstones that wait for a lost update of one of the `killed` processes (A18).
+    """
     store, texts = process.runtime.peer.store, [name.encode() for name in names]
-    return [key for key in (*store.entries, *store.removals) if any(t in key for t in texts)]
+    keys = [key for key in (*store.entries, *store.removals) if any(t in key for t in texts)]
+    replicas = {each.runtime.peer.store.replica for each in killed if each.runtime.peer}
+    return [key for key in keys if not _is_tombstone_after_gap(store, key, replicas)]
+
+
+def _is_tombstone_after_gap(store: Store, key: bytes, replicas: set[str]) -> bool:
+    removals = store.removals.get(key, ())
+    has_hidden_writes = any(write[PAYLOAD] is not REMOVED for write in removals)
+    if has_hidden_writes or (key in store.entries and store.is_visible(key)):
+        return False
+    return any(
+        replica in replicas and counter > store.context.seen(replica)
+        for replica, counter in map(dot_of, store.entries.get(key, ()) + removals)
+    )
 
 
 def has_met_majority_of_clocks(process: Process) -> bool:

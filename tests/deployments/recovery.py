@@ -83,14 +83,14 @@ class Recovery:
     ) -> dict[Process, list[bytes]]:
         """Return the keys that expired before the time `before`, by the members that store them."""
         found = {}
+        killed = [each for each in self._fleet.processes if each.is_killed]
         for process in [each for each in self._fleet.running if each.node]:
             keys = garbage.find_entries(process, before)
             if with_shards:
                 keys += garbage.find_sharded_entries(process, before)
             if with_names:
-                keys += garbage.find_names(
-                    process, self._clients.leases.list_expired(process, before)
-                )
+                names = self._clients.leases.list_expired(process, before)
+                keys += garbage.find_names(process, names, killed)
             if keys:
                 found[process] = keys[:3]
         return found
