@@ -68,9 +68,10 @@ HISTORY_MUTANTS = {
         "list(names) * (self._log_length() >= self._timing.horizon_events)",
     ),
     "overwrites-end-the-wait-of-shards": Bug(
-        "gossip.sharding.expiry:ShardExpiry._count_tombstones",
-        "len(replica.shard.tombstones)",
-        "replica.shard.seen.count_dots()",
+        "gossip.sharding.expiry:ShardExpiry._limit_tombstones",
+        "- self._timing.horizon_events",
+        "- 1 if sum(each.shard.seen.count_dots() for each in self._replicas.by_shard.values())"
+        " >= self._timing.horizon_events else -1",
     ),
     # Exact limiters.
     "leaver-discards-its-quota": Bug(
