@@ -23,7 +23,7 @@ The node finds out which dots are stable. All work is done in slices, so the nod
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from coterie.crdt.core.context import CausalContext
 from coterie.crdt.core.expiry import EXPIRY_UNIT_NS, non_expiring
@@ -145,6 +145,49 @@ class GarbageCollector:
                     self._records.delete_batch(replica, first)
         self._records.delete_log_entries((replica, low, high))
         return removed
+
+    # Giving up on lost updates.
+
+    def collect_despite_gaps(
+        self, is_selected: Callable[[bytes], bool], running: Collection[str], *, may_collect: bool
+    ) -> bool:
+        """Collect the selected keys that wait for lost updates. Return whether none is waiting.
+
+        Suppose that a process is killed after its update 7 was lost and its update 8 has arrived.
+        The log then keeps the key of update 8 forever. So does the key's extra context, because
+        update 7 could be an earlier put of that key. An erasure must remove the key, and therefore
+        treats update 7 like the unsent write of a member that is no longer awaited (DATA-21).
+
+        Args:
+            is_selected: Returns whether a key is being erased.
+            running: The replicas that can still send their missing updates.
+            may_collect: Whether this store has everything that the other members had, so that the
+                updates that it still lacks are lost. Otherwise, this method changes nothing.
+        """
+        kernel = self._kernel
+        context = kernel.context
+        stable = self.declared_stable
+        is_done = True
+        for replica, log in list(self._log.keys.items()):
+            has_gap = context.seen(replica) < context.last(replica)
+            if has_gap and replica not in running and any(map(is_selected, log.values())):
+                # The dots of a replica must leave the log in order, so truncate all of them.
+                logged = CausalContext((replica, counter, counter) for counter in log)
+                if may_collect and stable.covers(logged):
+                    for span in logged.spans():
+                        self._collect_updates(self._remove_from_log(*span), stable)
+                else:
+                    is_done = False
+        for key in list(filter(is_selected, kernel.extra_contexts)):
+            lacking = {replica for replica, _, _ in kernel.extra_contexts[key].beyond(context)}
+            if kernel.is_visible(key) or lacking.issubset(running):
+                continue
+            if may_collect and lacking.isdisjoint(running):
+                kernel._drop_extra(key)
+                self._collect_key(key, stable)
+            else:
+                is_done = False
+        return is_done
 
     # Evicting dots that are not stable yet.
 

@@ -27,7 +27,6 @@ import trio
 from coterie.crdt import CausalContext, HybridClock, Store
 from coterie.crdt.core.clock import MAX_TIMESTAMP
 from coterie.crdt.core.fragment import dots
-from coterie.crdt.core.keys import encode_key
 from coterie.crdt.maintenance.erasure import (
     leaf_filter,
     remove_hidden_values,
@@ -121,35 +120,48 @@ class LocalErasure:
         with trio.move_on_after(_half_of_remaining_time()):
             # Wait until the removals are stable. Then wait for the rest of the update log, because
             # other updates may contain the same keys.
-            if await self._until_stable(removed) and await self._until_stable(self._logged_dots()):
+            if await self._until_stable(removed) and await self._until_collected(removed):
                 # An ordinary delete leaves expired entries and counter tombstones behind.
                 self._apply(remove_invisible_leaves, store, name, key, prefix=is_prefix)
                 # Removing those leaves has added their keys to the update log again.
-                return await self._until_stable(self._logged_dots())
+                return await self._until_collected(removed)
         return False
+
+    async def _until_collected(self, removed: CausalContext) -> bool:
+        """Wait until the erased keys have left the log, unless an absent member needs them."""
+        while not self._apply(self._collect_despite_gaps, removed):
+            if not await self._wait_for_progress():
+                return False
+        return await self._until_stable(self._logged_dots())
+
+    def _collect_despite_gaps(self, removed: CausalContext) -> bool:
+        store = self._peer.store
+        store.complete_pending_change()
+        is_busy = store.in_batch or store.range_merger.progress is not None
+        # An update is stable only once this member has all that the others had when they saw it.
+        has_caught_up = store.collector.declared_stable.covers(removed)
+        return store.collector.collect_despite_gaps(
+            _leaf_filter(self._target),
+            self._peer.roster.running_replicas(),
+            may_collect=has_caught_up and not is_busy,
+        )
 
     def _logged_dots(self) -> CausalContext:
         """Return the dots that must become stable to clear the erased keys from the update log.
 
         If a process is killed after one of its pushes was lost, its sequence of dots has a
-        permanent gap. The updates after the gap never become stable, so they never leave the log.
-        The result includes such an update only if it concerns the erased data, because unrelated
-        updates must not block the erasure.
+        permanent gap, and the later updates stay in the log. The result includes an update after a
+        gap only if it concerns the erased data, so that unrelated updates cannot block the erasure.
         """
         store = self._peer.store
-        name, key, is_prefix = self._target
-        is_selected = leaf_filter(name, key, prefix=is_prefix)
-        encoded_name = encode_key(name)
+        is_selected = _leaf_filter(self._target)
         spans = []
         for replica, log in store.log.items():
             before_gap = store.context.seen(replica)
             needed = [
                 counter
                 for counter, leaf in log.items()
-                # The store keys of a name's deadline and cutoffs (`Node.expire`) contain the name.
-                if counter <= before_gap
-                or is_selected(leaf)
-                or (key is None and encoded_name in leaf)
+                if counter <= before_gap or is_selected(leaf)
             ]
             if needed:
                 spans.append((replica, 1, max(needed)))
@@ -205,12 +217,18 @@ class LocalErasure:
         # garbage collector to process `unlogged_keys`, the keys of tombstones that are not in the
         # update log, such as tombstones that were loaded from disk.
         while store.queues.unlogged_keys or not store.stable.covers(updates):
-            if self._peer.stability.awaited(clock()):
+            if not await self._wait_for_progress():
                 return False
-            # An update cannot become stable on any member until this member has committed it.
-            if self._disk is not None:
-                self._disk.request_commit()
-            await trio.sleep(POLL_INTERVAL_SECONDS)
+        return True
+
+    async def _wait_for_progress(self) -> bool:
+        """Wait for one poll interval. Return False at once if an absent member blocks progress."""
+        if self._peer.stability.awaited(clock()):
+            return False
+        # An update cannot become stable on any member until this member has committed it.
+        if self._disk is not None:
+            self._disk.request_commit()
+        await trio.sleep(POLL_INTERVAL_SECONDS)
         return True
 
     async def _wipe_orphans(self, shared_dir: SharedDataDir) -> list[str] | None:

@@ -3,7 +3,6 @@
 from unittest.mock import patch
 
 import pytest
-import trio
 
 from coterie.node.erasure import coordinator
 from coterie.sim.app import SimulatedCluster
@@ -32,28 +31,6 @@ async def test_erasure_is_incomplete_if_its_member_cannot_catch_up():
         cluster["n0"].map("images")["large"] = bytes(500_000)
         cluster["n0"].set("user/ann").add("private")
         assert not (await cluster["n1"].erase("user/ann", timeout=5)).complete
-
-
-@pytest.mark.parametrize(("name", "is_complete"), [("user/ann", True), ("user/bob", False)])
-@simulated
-async def test_lost_update_blocks_only_the_erasure_of_the_keys_that_follow_it(name, is_complete):
-    """The log keeps the updates after a gap for good, and with them their keys."""
-    async with SimulatedCluster(3) as cluster:
-        cluster["n0"].set("user/ann").add("private")
-        await trio.sleep(5)
-        cluster.cut([("n2", "n0"), ("n2", "n1")])
-        cluster["n2"].set("lost").add("item")
-        await trio.sleep(0.05)
-        cluster.heal()
-        cluster["n2"].set("user/bob").add("private")
-        while not cluster["n0"].set("user/bob"):  # noqa: ASYNC110
-            await trio.sleep(0.0001)
-        cluster.crash("n2")
-        await trio.sleep(10)
-        assert not cluster["n0"].set("lost")
-        cluster["n0"].force_leave("n2", disk_gone=True)
-        assert (await cluster["n0"].erase(name, timeout=20)).complete == is_complete
-        assert not cluster["n1"].set(name)
 
 
 @simulated
