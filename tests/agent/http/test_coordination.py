@@ -182,6 +182,7 @@ def test_streaming_candidates_lead_in_succession_even_on_same_agent(agents, topi
 @pytest.mark.parametrize(
     ("method", "target", "body"),
     [
+        ("GET", "/v1/presence/t?caught_up=soon", None),
         ("PUT", "/v1/presence/t/e", None),
         ("PUT", "/v1/presence/t/e?ttl=soon", None),
         ("PUT", "/v1/presence/t/e?ttl=0", None),
