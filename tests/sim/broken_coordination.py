@@ -91,3 +91,12 @@ def never_refreshes_owners(patch):
             original(self)
 
     patch.setattr(Ownership, "clear_cache", forget)
+
+
+CAUGHT_BY = {
+    terms_use_the_wall_clock: (
+        "tests/gossip/coordination/test_elections.py"
+        "::test_terms_increase_despite_disk_loss_and_slow_clock[0]"
+    ),
+}
+"""The mutants that random plans rarely catch, each with the test that does."""

@@ -121,3 +121,12 @@ def drops_replica_with_unsent_writes(patch):
 def applies_retried_increments_twice(patch):
     """Apply an atomic operation whenever its ID is unknown."""
     patch.setattr(OperationHistory, "excludes", lambda *_: True)
+
+
+CAUGHT_BY = {
+    applies_retried_increments_twice: (
+        "tests/gossip/sharding/test_operations.py"
+        "::test_retried_increment_is_not_applied_to_an_entry_that_arrived_without_its_record"
+    ),
+}
+"""The mutants that random plans rarely catch, each with the test that does."""
