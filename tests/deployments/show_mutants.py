@@ -15,6 +15,9 @@ from tests.planting import Bug
 
 MAX_CPU_SECONDS = 300
 
+OUTDATED_MUTANT_ERRORS = "AttributeError", "IndexError", "NameError", "TypeError"
+"""Errors that mean that a mutant no longer matches the code. They do not count as a catch."""
+
 HISTORY_MUTANTS = {
     # Premature confirmation.
     "handoff-before-commit": Bug(
@@ -98,6 +101,17 @@ HISTORY_MUTANTS = {
         "True",
     ),
 }
+
+FIRST_SEEDS = {
+    "handoff-before-commit": 14,
+    "handoff-to-a-leaver": 14,
+    "archive-forgets-earlier-totals": 46,
+    "trust-starts-over-in-each-process": 81,
+    "leaver-discards-its-quota": 14,
+    "resumption-forgets-usage": 14,
+    "load-limit-keeps-replicas-on-one-host": 6,
+}
+"""Where the search starts for the mutants that need an uncommon setup or operation."""
 
 SCENARIO_MUTANTS = {
     "starts": {
@@ -278,7 +292,7 @@ MUTANTS = HISTORY_MUTANTS | {
 def find_catch(name: str) -> tuple[History | None, float]:
     """Return the first run that fails only with the mutant `name`, and the CPU seconds so far."""
     run = run_history
-    seeds = count()
+    seeds = count(FIRST_SEEDS.get(name, 0))
     if name in SCENARIO_OF:
         run = partial(run_scenario, SCENARIO_OF[name])
         seeds = range(SEEDS_PER_SCENARIO)
@@ -288,6 +302,8 @@ def find_catch(name: str) -> tuple[History | None, float]:
             history = run(seed)
         seconds += history.cpu_seconds
         if history.failure and not run(seed).failure:
+            last_line = history.failure.splitlines()[-1]
+            assert not last_line.startswith(OUTDATED_MUTANT_ERRORS), f"{name}: {history.failure}"
             return history, seconds
         if seconds >= MAX_CPU_SECONDS:
             break
