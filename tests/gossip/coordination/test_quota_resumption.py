@@ -51,6 +51,25 @@ def test_first_hit_without_a_majority_wastes_no_quota(size):
     assert cluster.drain() == RATE
 
 
+def test_refused_request_for_an_absent_members_quota_ends_when_that_member_returns():
+    cluster = QuotaCluster(4)
+    cluster.stop(*cluster.names)
+    cluster.start("n0", "n1", "n2")
+    # n0 also requests the quota of n3. No member can vote until n3 has confirmed the restarts.
+    assert not cluster.hit("n0")
+    cluster.start("n3")
+    cluster.net.run(2)
+    # If n0 and n3 both requested the quota of n3 now, each would get two of the four votes.
+    cluster.net.cut(["n0", "n1"], ["n2", "n3"])
+    cluster.submit("n0")
+    cluster.submit("n3")
+    cluster.net.run(0.01)
+    cluster.net.heal()
+    cluster.net.run(2)
+    cluster.drain()
+    assert cluster.admitted.total() == RATE
+
+
 def test_promises_that_arrive_after_the_leave_are_not_lost():
     cluster = QuotaCluster()
     assert cluster.submit("n0").admitted is None
