@@ -14,6 +14,7 @@ from coterie.gossip.counters import lanes
 from coterie.gossip.expiry import entry_expiry as expiry
 from coterie.gossip.lifecycle.saved_state import load_store
 from coterie.node.erasure.participant import LocalErasure
+from coterie.node.erasure.target import ErasureTarget
 from tests.gossip.replication.clusters import log_length
 from tests.gossip.virtual_network import SECOND, VirtualNetwork
 
@@ -219,5 +220,6 @@ def test_erasure_waits_for_an_evicted_removal():
     writer.drop("a")
     writer.evict_log(2)
     assert not writer.log
-    erasure = LocalErasure(SimpleNamespace(store=writer), None, None, None, ("a", None, False))
+    target = ErasureTarget("a", None, is_prefix=False)
+    erasure = LocalErasure(SimpleNamespace(store=writer), None, None, None, target)
     assert not writer.stable.covers(erasure._logged_dots())
