@@ -18,7 +18,8 @@ remembers. Its table `replaced` has those that local writes have replaced, and a
 once the local writes have left the log. The collector also reports the writes that it drops, so
 that a later push names them.
 
-The node finds out which dots are stable. All work is done in slices, so the node stays responsive.
+The node finds out which dots are stable. Truncation and eviction are done in slices, so the node
+stays responsive.
 """
 
 from __future__ import annotations

@@ -678,7 +678,7 @@ class Store(TrackingKernel):
         self.records.add_change(change)
 
     def _drop_extra(self, key: bytes) -> None:
-        """Forget the dots that were seen for `key` alone, because `context` has caught up."""
+        """Forget the dots that were seen for `key` alone."""
         # The key's record may include these dots, so queue the key to be saved again.
         if not is_saved_without_context(self, key):
             self.queues.unsaved[key] = None

@@ -606,7 +606,7 @@ class TrackingKernel(Kernel):
         return StoreDraft(self, change, self.removals, self.short_contexts)
 
     def _drop_extra(self, key: bytes) -> None:
-        """Forget the extra context of `key`, because `context` has caught up."""
+        """Forget the extra context of `key`."""
         super()._drop_extra(key)
         # `hashes.invisible` has the keys with state that readers do not see. If the extra context
         # was the key's only state, hashing the key again removes it from that set.
