@@ -125,7 +125,7 @@ class CompactedLog:
         known = parts[-1].known
         # The draft collects the changes to the replica's state, which are then applied at once.
         draft = self._start_draft()
-        new_dots = CausalContext(known.beyond(kernel.context))
+        new_dots = known.without(kernel.context)
         keys: dict[Dot, bytes] = {}
         for part in parts:
             kernel.clock.observe(stamps(part))

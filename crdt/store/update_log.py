@@ -91,7 +91,7 @@ class UpdateLog:
         """Return a copy of the truncated dots, without the compacted and the evicted dots."""
         if self.compacted.segments or self.evicted.dots:
             unstable = union(self.compacted.dots, self.evicted.dots)
-            return CausalContext(self.truncated.beyond(unstable))
+            return self.truncated.without(unstable)
         return self.truncated.copy()
 
     def is_stable(self, dot: Dot) -> bool:

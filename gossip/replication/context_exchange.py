@@ -172,7 +172,7 @@ class ContextExchange:
             return
         committed = context
         if report.uncommitted:
-            committed = _without(context, decode_fragment(store, report.uncommitted).known)
+            committed = context.without(decode_fragment(store, report.uncommitted).known)
         self.record(sender.name, sender.epoch, context, now, committed=committed)
         self._pull_client.on_context(sender.name, context, now)
 
@@ -207,12 +207,3 @@ class ContextExchange:
         self._stability.schedule_truncation(now)
         if not self._store.context.covers(context):
             self._expected_pushes.on_member_ahead(name, context, now)
-
-
-def _without(context: CausalContext, dots: CausalContext) -> CausalContext:
-    """Return `context` without `dots`, relative to the same baseline if possible."""
-    baseline = context.baseline
-    # A baseline is a version vector, which has no holes, so drop it if it has some of `dots`.
-    if any(low <= baseline.vector.get(replica, 0) for replica, low, _ in dots.spans()):
-        return CausalContext(context.beyond(dots))
-    return CausalContext(context.without_baseline().beyond(dots), baseline)
