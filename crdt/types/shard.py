@@ -42,6 +42,7 @@ from coterie.crdt.core.fragment import (
 )
 from coterie.crdt.core.values import (
     DELETED,
+    MAX_VALUE_BYTES,
     Expired,
     expiry_of,
     is_expiring,
@@ -57,7 +58,7 @@ CONTEXT_RECORD_KEY = b""
 """The key of the record that holds the causal context. The keys of leaves are never empty."""
 
 MAX_SHARD_TRANSFER_BYTES = 4 * 1024 * 1024
-"""Approximate maximum size of the entries sent in one transfer."""
+"""A transfer takes no further entries once it exceeds this size. A larger entry is sent alone."""
 
 
 class MissingWrites(NamedTuple):
@@ -69,7 +70,7 @@ class MissingWrites(NamedTuple):
 
     @property
     def is_partial(self) -> bool:
-        """Whether the size limit has cut off some of the missing writes."""
+        """Whether the size limit may have cut off some of the missing writes."""
         return self.live is None and not self.fragment.complete
 
 
@@ -142,13 +143,13 @@ class Shard(LWWMap):
         return self.replica, self.seen.last(self.replica) + 1
 
     def leaf(self, key: bytes, replaced: Entry = ()) -> bytes:
-        """Encode the live writes of `key`, and the dots of `replaced`, for other replicas to merge.
+        """Encode the latest write of `key`, and the dots of `replaced`, for other replicas.
 
         The rest of the causal context is omitted, because it grows with every restart. A replica
         that has missed an earlier write keeps the predecessor of that write, which loses by its
         timestamp and is removed by the next repair.
         """
-        entry = self.writes(key)
+        entry = self.writes(key)[:1]
         return encode(self.KIND, Fragment({key: entry}, dots(entry + replaced)))
 
     def all_keys(self) -> Iterable[bytes]:
@@ -177,20 +178,41 @@ class Shard(LWWMap):
         A large result is cut off at about `MAX_SHARD_TRANSFER_BYTES`. Merging it advances the
         peer's context, so the next call returns less.
         """
-        state = self._kernel.state()
         missing: dict[bytes, Entry] = {}
         size = 0
-        for key, entry in state.entries.items():
+        for key, entry in self._kernel.entries.items():
             if not is_seen(entry, seen):
                 if size > MAX_SHARD_TRANSFER_BYTES:
-                    return _pack_fragments(Fragment(missing, state.known))
+                    return _pack_fragments(Fragment(missing, self.seen))
+                entry_size = len(encode(self.KIND, Fragment({key: entry})))
+                if entry_size > MAX_SHARD_TRANSFER_BYTES:
+                    # The large entry goes first, or a busy key could keep it waiting forever.
+                    return self._encode_next_write(key, seen)
                 missing[key] = entry
-                size += len(encode(self.KIND, Fragment({key: entry})))
-        if not seen:
-            return _pack_fragments(state)
-        live = dots(tuple(chain.from_iterable(state.entries.values())))
-        fragment = Fragment(missing, state.known, state.key_contexts)
-        return _pack_fragments(fragment, Fragment({}, live))
+                size += entry_size
+        # The receiver merges the last part as a full state. The flag `complete` says so to the
+        # decoder, which would otherwise apply `MAX_EXTRA_CONTEXT_SPANS`.
+        state = self._kernel.state()._replace(entries=missing)
+        writes = chain.from_iterable(self._kernel.entries.values())
+        live = [Fragment({}, dots(tuple(writes)))] if seen else []
+        data = _pack_fragments(state, *live)
+        if len(data) > MAX_VALUE_BYTES:
+            # After an interrupted transfer, each key's context can repeat thousands of gaps. The
+            # receiver can do without these contexts, as every replica does after a restart.
+            return _pack_fragments(state._replace(key_contexts={}), *live)
+        return data
+
+    def _encode_next_write(self, key: bytes, seen: CausalContext) -> bytes:
+        """Encode the latest write of `key` that is not in `seen`, as a partial transfer.
+
+        The concurrent writes of a key can together exceed any message. The context omits the dots
+        of the other writes, because the receiver would otherwise regard those writes as removed.
+        """
+        entry = self.writes(key)
+        write = next(write for write in entry if dot_of(write) not in seen)
+        others = tuple(other for other in entry if other is not write)
+        known = self._kernel.context_of(key).without(dots(others))
+        return _pack_fragments(Fragment({key: (write,)}, known))
 
     def merge_missing(self, missing: MissingWrites) -> list[bytes]:
         """Merge the result of `decode_missing`, and return the keys that changed."""

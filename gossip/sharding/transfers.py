@@ -2,16 +2,21 @@
 
 For each shard, the sender encodes the writes that are not in the receiver's causal context. This
 member either fetches such writes from another member, or sends them to it.
+
+A failed request does not show whether the member is unreachable, or rejects one of the shards. If
+every round repeated the same request first, one such shard would block all others, and a leaving
+member would lose them. Failed moves therefore go last, in smaller and smaller requests.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 from coterie.crdt import CausalContext
+from coterie.crdt.core.values import MAX_VALUE_BYTES
 from coterie.crdt.types.shard import MissingWrites, Shard, decode_missing
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.peer_context import PeerContext
@@ -33,7 +38,15 @@ MAX_TRANSFER_NS = 3600 * SECOND
 MAX_TRANSFER_BYTES = 256 * 1024
 """Approximate limit on the bytes transferred by a single RPC, a few milliseconds of work."""
 
+MAX_COMPATIBLE_PART_BYTES = MAX_VALUE_BYTES + 3060
+"""Size of the largest part that release 0.9.0 accepts, whose RPC bodies end at 16 MiB + 3 KiB. A
+part is larger only if it has a single write, whose value, key and context together are that large.
+"""
+
 MAX_TRANSFER_SHARDS = 64
+
+BATCH_SHARDS = (MAX_TRANSFER_SHARDS, 8, 1)
+"""Maximum number of moves in a request, indexed by how often these moves have failed."""
 
 
 class Move(NamedTuple):
@@ -82,15 +95,25 @@ def _parse_parts(parts: Sequence[Any]) -> ShardParts:
 
 
 def encode_parts(missing: Iterable[tuple[int, Shard, CausalContext]]) -> list[Any]:
-    """Encode what each context is missing from its shard, up to the size limit of a transfer."""
-    parts = []
+    """Encode what each context is missing from its shard, for as many shards as fit in a transfer.
+
+    A large part is sent alone. A part that release 0.9.0 rejects also waits for the other shards,
+    because a member of that release gives up its remaining moves after a failure.
+    """
+    parts: list[Any] = []
+    oversized: list[Any] = []
     size = 0
     for shard_id, shard, seen in missing:
-        if size <= MAX_TRANSFER_BYTES:
-            data = shard.encode_missing(seen)
+        if size > MAX_TRANSFER_BYTES:
+            break
+        data = shard.encode_missing(seen)
+        if len(data) > MAX_COMPATIBLE_PART_BYTES:
+            oversized = oversized or [[shard_id, data]]
+            continue
+        if not parts or len(data) <= MAX_TRANSFER_BYTES:
             parts.append([shard_id, data])
-            size += len(data)
-    return parts
+        size += len(data)
+    return parts or oversized
 
 
 def rpc_timeout(membership: Membership) -> int:
@@ -130,14 +153,29 @@ class Transfers:
         self.progressed_at = 0
         """When the latest transfer moved data."""
         self._started_at = 0
+        self._failures: defaultdict[str, Counter[int]] = defaultdict(Counter)
+        """The number of consecutive failed moves, by member and shard."""
+        self._retry_at = 0
+        """Until this time, rounds skip the stuck moves, whose timeouts would delay every round."""
         requests.serve(RequestType.FETCH, parse_contexts, self._on_fetch)
         requests.serve(RequestType.PUSH, _parse_push, self._on_push)
 
     def start(self, now: int) -> None:
-        """Start the transfers in `moves`, grouped by member and direction."""
-        self.moves = deque(sorted(self.moves, key=lambda move: (move.is_push, move.name)))
+        """Start the transfers in `moves`, grouped by member and direction. Failed moves go last."""
+        for name in self._failures.keys() - self._placement.running.keys():
+            del self._failures[name]
+        due = [move for move in self.moves if now >= self._retry_at or not self.is_stuck(move)]
+        self.moves = deque(sorted(due, key=self._batch_key))
         self._started_at = now
         self._send_next(now)
+
+    def is_stuck(self, move: Move) -> bool:
+        """Return whether `move` keeps failing, even in a request of its own."""
+        return self._failures[move.name][move.shard] >= len(BATCH_SHARDS)
+
+    def _batch_key(self, move: Move) -> tuple[int, bool, str]:
+        """Return the sort key of `move`. Moves with equal keys can share a request."""
+        return self._failures[move.name][move.shard], move.is_push, move.name
 
     def _send_next(self, now: int) -> None:
         stored = self._replicas.by_shard
@@ -145,12 +183,11 @@ class Transfers:
         self.is_active = bool(moves)
         if not moves:
             return
-        name = moves[0].name
-        is_push = moves[0].is_push
+        key = self._batch_key(moves[0])
+        failures, is_push, name = key
+        max_shards = 1 if self.is_stuck(moves[0]) else BATCH_SHARDS[failures]
         batch: list[Move] = []
-        while moves and len(batch) < MAX_TRANSFER_SHARDS:
-            if moves[0].name != name or moves[0].is_push != is_push:
-                break
+        while moves and len(batch) < max_shards and self._batch_key(moves[0]) == key:
             batch.append(moves.popleft())
         probed = 0 if is_push else self._postponement.shards
         batch = [move for move in batch if move.shard in stored or has_shard(probed, move.shard)]
@@ -160,34 +197,38 @@ class Transfers:
             request = [RequestType.FETCH, [move.shard for move in batch], summaries]
         else:
             parts = self._encode([(move.shard, move.seen or CausalContext()) for move in batch])
-            # Requeue the shards that did not fit. The response to a push contains no shards.
-            moves.extendleft(reversed(batch[len(parts) :]))
+            batch = self._requeue_omitted(batch, parts)
             request = [RequestType.PUSH, parts]
-            batch = []
-        parse = partial(parse_fetched, {move.shard for move in batch})
+        parse = partial(parse_fetched, () if is_push else {move.shard for move in batch})
         on_response = partial(self._on_response, name, batch)
         deadline = now + rpc_timeout(self._membership)
         hard_deadline = now + MAX_TRANSFER_NS
         self._requests.send(name, request, parse, deadline, on_response, now, hard_deadline)
 
+    def _requeue_omitted(self, batch: list[Move], parts: Sequence[Any]) -> list[Move]:
+        """Requeue the moves of `batch` that did not fit in `parts`, and return the other moves."""
+        included = {shard_id for shard_id, _ in parts}
+        self.moves.extendleft(move for move in reversed(batch) if move.shard not in included)
+        return [move for move in batch if move.shard in included]
+
     def _on_response(
-        self, name: str, fetched: list[Move], response: ShardParts | None, now: int
+        self, name: str, batch: list[Move], response: ShardParts | None, now: int
     ) -> None:
-        """Merge the response to the moves in `fetched`, or to a push, and send the next request."""
+        """Merge the response to the moves in `batch`, and send the next request."""
         if response is None:
-            # The next round finds out what is still missing.
+            self._failures[name].update(move.shard for move in batch)
+            self._retry_at = now + SHARD_RPC_TIMEOUT_NS
+            # The member may be unreachable. The next round finds out what is still missing.
             self.moves = deque(move for move in self.moves if move.name != name)
         else:
             version = self._replicas.version
             self._merge(name, (part for part in response if self._postponement.admit(*part)))
-            was_push = not fetched
+            was_push = all(move.is_push for move in batch)
             if was_push or self._replicas.version != version:
                 self.progressed_at = now
-            # Fetch the shards that did not fit in the response.
-            received = {shard_id for shard_id, _ in response}
-            remaining = [move for move in fetched if move.shard not in received]
-            if len(remaining) < len(fetched):
-                self.moves.extendleft(reversed(remaining))
+            finished = self._requeue_omitted(batch, response) if response else batch
+            for move in finished:
+                del self._failures[name][move.shard]
         self._send_next(now)
         if not self.is_active and response is not None and self.progressed_at >= self._started_at:
             self._on_finished(now)

@@ -177,7 +177,7 @@ class SnapshotReader:
                     return shard_id, self._started.pop(shard_id)
         return None
 
-    async def _fetch(self, first: int) -> None:
+    async def _fetch(self, first: int, max_others: int = MAX_TRANSFER_SHARDS) -> None:
         """Fetch the shard `first`, and the further shards of its source that fit in a response."""
         name = self._sources[first][0].name
         others = (
@@ -187,13 +187,17 @@ class SnapshotReader:
         )
         snapshots = {
             number: self._started[number] if number in self._started else empty_snapshot()
-            for number in dict.fromkeys((first, *islice(others, MAX_TRANSFER_SHARDS)))
+            for number in dict.fromkeys((first, *islice(others, max_others)))
         }
         fetch = self._calls.active_peer().shard_snapshots.fetch
         (advanced,) = await self._calls.gather([partial(fetch, name, snapshots)])
         for number in advanced or ():
             self._started[number] = snapshots[number]
             self._progressed_at = trio.current_time()
+        if advanced is not None and first not in advanced and len(snapshots) > 1:
+            # The member sends a value of the maximum size only if no other shard is requested.
+            await self._fetch(first, max_others=0)
+            return
         # Give up on an unresponsive member for all shards, or on a replica that it no longer has.
         given_up = set(self._sources) if advanced is None else {first}.difference(advanced)
         for number in given_up:
