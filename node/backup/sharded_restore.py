@@ -12,7 +12,7 @@ maps.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Iterable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, BinaryIO
 
@@ -30,6 +30,7 @@ from coterie.gossip.restore.sharded import ShardPlan, ShardPlanner, ShardWrite
 from coterie.gossip.sharding.names import MAP_PREFIX_BYTES, map_prefix
 from coterie.gossip.sharding.operations import Operation
 from coterie.gossip.sharding.placement import union
+from coterie.gossip.sharding.requests import Cancel
 from coterie.gossip.sharding.snapshot_format import decode_snapshot, empty_snapshot
 from coterie.gossip.sharding.snapshots import ReplicaState
 from coterie.gossip.sharding.transfers import MAX_TRANSFER_BYTES, MAX_TRANSFER_SHARDS
@@ -38,7 +39,7 @@ from coterie.node.backup.backup import read_chunks, read_writer_table
 from coterie.node.backup.sharded_backup import SnapshotReader
 from coterie.node.configuration.durations import NS
 from coterie.node.data.pickle_policy import is_unpickled
-from coterie.node.errors import CopiesUnreachable
+from coterie.node.errors import CopiesUnreachable, NodeClosed
 from coterie.node.storage.shard_calls import RETRY_INTERVAL_SECONDS, ShardCalls
 
 MAX_STALL_SECONDS = 30.0
@@ -404,7 +405,19 @@ class ShardRestore:
         return {name: states for name, states in zip(by_name, responses, strict=True) if states}
 
     async def _rewrite(self, writes: list[tuple[int, ShardWrite]]) -> None:
-        outcomes = await self._calls.gather([partial(self._write, *write) for write in writes])
+        cancels: list[Cancel] = []
+        # Register the names first, because a write can apply although the restore is interrupted.
+        for _, write in writes:
+            self._register_name_of(write.key)
+        try:
+            starts = [partial(self._write, cancels, *write) for write in writes]
+            outcomes = await self._calls.gather(starts)
+        except trio.Cancelled:
+            # A retry would get a new timestamp, and could replace the caller's later write.
+            with suppress(NodeClosed):
+                for cancel in cancels:
+                    self._calls.run(cancel)
+            raise
         for (_, write), outcome in zip(writes, outcomes, strict=True):
             if isinstance(outcome, ShardStoreFull):
                 raise StoreFull(str(outcome))
@@ -413,12 +426,16 @@ class ShardRestore:
             # `ADD` undeletes an entry. Its outcome is false if the key has been created meanwhile.
             if write.operation is Operation.ADD and outcome:
                 self.undeleted += 1
-                self._register_name_of(write.key)
 
     def _write(
-        self, shard_id: int, write: ShardWrite, on_done: Callable[[Any, int], None], now: int
+        self,
+        cancels: list[Cancel],
+        shard_id: int,
+        write: ShardWrite,
+        on_done: Callable[[Any, int], None],
+        now: int,
     ) -> None:
-        self._calls.active_peer().shard_coordinator.put(
+        cancel = self._calls.active_peer().shard_coordinator.put(
             shard_id,
             write.key,
             value_of(write.payload),
@@ -429,3 +446,4 @@ class ShardRestore:
             operation=write.operation,
             expires_at=expiry_of(write.payload),
         )
+        cancels.append(cancel)

@@ -17,6 +17,7 @@ from coterie.agent.http.metrics import metrics, text_format
 from coterie.agent.process.log_format import LoggedEvent, RecentEvents
 from coterie.gossip import Address
 from coterie.gossip.effects import OperatorWarning, QuorumView
+from coterie.gossip.expiry.saved_deadlines import SavedDeadlines
 from coterie.gossip.wire.envelope import MAX_DATAGRAM
 from coterie.gossip.wire.messages import LagReport
 from coterie.node import Node
@@ -324,6 +325,22 @@ async def test_secret_mismatch_warnings_for_one_host_are_merged(monkeypatch):
     async with Node(config("one")) as one:
         (finding,) = await findings_of(one, "secret.differs")
         assert finding.partition(" s ago: ")[2] == messages[1]
+
+
+async def test_interrupted_restore_is_reported_until_it_is_repeated(tmp_path, monkeypatch):
+    async with Node(config("old")) as old:
+        old.map("prices").update({str(number): number for number in range(600)})
+        await old.backup(tmp_path / "backup")
+    async with Node(config("one")) as one:
+        with monkeypatch.context() as patch:
+            patch.setattr(SavedDeadlines, "on_merged", Mock(side_effect=OSError("cannot read")))
+            with pytest.raises(OSError, match="cannot read"):
+                await one.restore(tmp_path / "backup")
+        assert await findings_of(one, "data.partial") == [
+            "a restore or a range sync was interrupted, so entries may be missing"
+        ]
+        await one.restore(tmp_path / "backup")
+        assert not await findings_of(one, "data.partial")
 
 
 async def test_removed_secret_is_reported_until_the_file_is_updated(tmp_path):

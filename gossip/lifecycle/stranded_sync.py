@@ -1,0 +1,48 @@
+"""Ends an interrupted restore or range sync on a member that is alone.
+
+Until such a merge ends, the store collects none of its tombstones and frees no expired name, and no
+erasure completes. Normally a range sync with any other member ends the merge. But suppose that the
+only member is killed during a restore, or that the source of a new member is destroyed. Waiting for
+another member would then take forever.
+
+The member therefore keeps the writes that it has, as it would after a sync with an empty member.
+The missing updates do not count as seen, so a repeated restore or a returning source delivers them.
+"""
+
+from __future__ import annotations
+
+from coterie.crdt import Store
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.replication.replication import Replication
+
+
+class StrandedSync:
+    """Ends the store's unfinished range sync once no member is left to continue it."""
+
+    def __init__(self, shared: PeerContext, store: Store, replication: Replication) -> None:
+        self._shared = shared
+        self._store = store
+        self._replication = replication
+        self._partial_sync: int | None = None
+        """The store's `completed_syncs` after the latest sync that ended with part of its data."""
+
+    @property
+    def has_partial_data(self) -> bool:
+        """Whether the latest merge ended with part of its data, and this member is still alone."""
+        is_latest = self._partial_sync == self._store.range_merger.completed_syncs
+        return is_latest and not self._shared.membership.full_others()
+
+    def run_pending(self, now: int) -> None:
+        """End the unfinished sync, unless it is running or a member may still continue it."""
+        shared = self._shared
+        stability = self._replication.stability
+        if self._replication.range_sync_client.is_syncing or not shared.readiness.ready:
+            return
+        # Ending the sync early would be safe, but would leave needless gaps in the causal context.
+        if shared.membership.others() or stability.is_waiting(now):
+            return
+        self._store.abort_open_batch()
+        merger = self._store.range_merger
+        if merger.finish_without_peer():
+            self._partial_sync = merger.completed_syncs
+        stability.schedule_truncation(now)
