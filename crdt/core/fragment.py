@@ -250,11 +250,13 @@ def join_fragments(fragments: Iterable[Fragment]) -> Fragment:
     for fragment in fragments:
         shared_index = len(contexts)
         contexts.append(fragment.known)
+        index_by_beyond: dict[int, int] = {}
         for key, entry, key_context in fragment.leaves():
             index = shared_index
             if key_context.beyond:
-                index = len(contexts)
-                contexts.append(union(fragment.known, key_context.beyond))
+                index = index_by_beyond.setdefault(id(key_context.beyond), len(contexts))
+                if index == len(contexts):
+                    contexts.append(union(fragment.known, key_context.beyond))
             if key in entries:
                 seen = contexts[index_by_key[key]]
                 known = contexts[index]

@@ -33,7 +33,8 @@ class RangeContext(CausalContext):
     __slots__ = ()
 
     def __init__(self, known: CausalContext) -> None:
-        super().__init__(known.beyond_baseline(), known.baseline)
+        super().__init__(baseline=known.baseline)
+        self.merge(known)
 
 
 class RangeSyncProgress(NamedTuple):

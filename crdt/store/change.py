@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 
 from coterie.crdt.core.context import CausalContext, Span
@@ -25,3 +25,5 @@ class StoreChange(Change):
     """The dots that enter the context without log entries, if the change adopts a whole context."""
     range_sync: RangeSyncProgress | None = None
     """The progress of the range sync after the change, if the change merges a key range."""
+    postponed_keys: Container[bytes] = ()
+    """The keys in `new_dots` that need not be saved before the range sync has ended."""

@@ -67,6 +67,5 @@ class EvictedLog:
             if not counters:
                 del self.garbage[replica]
         # As in the log, only the dots before a replica's first gap count as stable.
-        prefixes = CausalContext(span for span in stable.spans() if span[1] == 1)
-        self.dots = CausalContext(self.dots.beyond(prefixes))
+        self.dots = self.dots.without(stable.before_gaps())
         return taken

@@ -15,7 +15,7 @@ from coterie.gossip.outbox import Outbox
 from coterie.gossip.transport.send_queue import EXPRESS_CHANNEL
 from coterie.gossip.wire.messages import Delta, DeltaEnd, encode
 
-from .fragments import context_request
+from .fragments import context_request, counts_each_key
 from .request_ids import NO_REQUEST_ID
 
 MAX_RESENT_DOTS = 256
@@ -33,7 +33,11 @@ def resend_updates(store: Store, outbox: Outbox, member: Claim, dots: CausalCont
     for replica, counter in reversed(list(islice(newest_first, MAX_RESENT_DOTS))):
         if (key := store.log.get(replica, {}).get(counter)) is not None:
             keys[key] = (*keys.get(key, ()), (replica, counter, counter))
-    fragments = store.encode_messages(keys, outbox.max_fragment_bytes, is_recent=True)
+    # Every fragment repeats the causal context, which may itself be larger than a datagram.
+    size = max(outbox.max_fragment_bytes, 2 * len(store.summary()))
+    fragments = store.encode_messages(
+        keys, size, is_recent=True, counts_each_key=counts_each_key(member)
+    )
     frames = [encode(Delta(NO_REQUEST_ID, DeltaEnd.DONE, fragment)) for _, fragment in fragments]
     frames.append(encode(context_request(store)))
     outbox.transport.transfer(member, frames, channel=EXPRESS_CHANNEL)

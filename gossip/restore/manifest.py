@@ -10,7 +10,8 @@ from coterie.crdt import CausalContext
 from coterie.crdt.core.codec import encode
 from coterie.crdt.core.context import MAX_COUNTER
 from coterie.crdt.core.fragment import Fragment
-from coterie.crdt.store.formats import STORE, decode_fragment
+from coterie.crdt.maintenance.backup import decode_chunk
+from coterie.crdt.store.formats import STORE
 from coterie.gossip.identity import directory_id
 from coterie.gossip.peer import Peer
 
@@ -51,18 +52,18 @@ def manifest_members(chunk: bytes) -> dict[str, int]:
         return {}
     return {
         field.removeprefix(MEMBER_PREFIX): epoch
-        for field, _, epoch in decode_fragment(chunk).known.spans()
+        for field, _, epoch in decode_chunk(chunk).known.spans()
         if field.startswith(MEMBER_PREFIX)
     }
 
 
 def is_marked_complete(chunk: bytes) -> bool:
     """Return whether `chunk` is a manifest with `is_complete`, which releases up to 0.8.0 omit."""
-    return COMPLETE_FIELD.encode() in chunk and (COMPLETE_FIELD, 1) in decode_fragment(chunk).known
+    return COMPLETE_FIELD.encode() in chunk and (COMPLETE_FIELD, 1) in decode_chunk(chunk).known
 
 
 def manifest_time(chunk: bytes) -> int | None:
     """Return when the backup was taken, or None if `chunk` does not have that time."""
     if TIME_FIELD.encode() not in chunk:
         return None
-    return decode_fragment(chunk).known.last(TIME_FIELD) or None
+    return decode_chunk(chunk).known.last(TIME_FIELD) or None
