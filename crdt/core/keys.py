@@ -15,7 +15,9 @@ from collections.abc import Iterable
 from .errors import CrdtError
 
 MAX_KEY_BYTES = 4096
-"""Maximum size of an encoded key, chosen to fit in a few datagrams."""
+"""Maximum size of an encoded key, chosen to fit in a few datagrams. A write rejects a
+longer key.
+"""
 
 STR_TAG = b"\x01"
 _BYTES_TAG = b"\x02"

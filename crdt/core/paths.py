@@ -28,7 +28,9 @@ SECTION_PAGE_KEYS = 16
 """Number of keys that `sections` reads after one search of the index."""
 
 MAX_PATH_BYTES = 16 * 1024
-"""Maximum length of a section. Allows thousands of steps and fits in a few datagrams."""
+"""Maximum length of a section. Allows thousands of steps and fits in a few datagrams. The API
+rejects a longer path.
+"""
 
 
 class Step(NamedTuple):

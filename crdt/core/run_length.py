@@ -13,8 +13,10 @@ from itertools import groupby
 from .errors import CrdtError
 
 MAX_VALUE = 2**63 - 1
+"""Maximum value. The values are counters of dots and totals, which have the same limit."""
 
 MAX_BYTES_PER_VALUE = 16
+"""The size of the worst case, a run of one `MAX_VALUE`: 127 bits, and one bit for the length."""
 
 
 def encode_runs(values: Mapping[int, int]) -> bytes:

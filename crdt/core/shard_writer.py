@@ -25,6 +25,7 @@ from .run_length import decode_runs, encode_runs
 from .values import Value
 
 MAX_SHARDS = 1024
+"""Maximum number of counters of a decoded writer ID. A writer has one for each shard."""
 
 
 @dataclass(slots=True)

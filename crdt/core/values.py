@@ -22,10 +22,14 @@ Value = Any
 """Plain data, as defined in the module docstring."""
 
 MAX_VALUE_BYTES = 16 * 1024 * 1024
-"""Maximum size of an encoded value. A value of this size takes about 15,000 datagrams."""
+"""Maximum size of an encoded value. A value of this size takes about 15,000 datagrams. Writes and
+decoders both check the size and the depth with `normalise`.
+"""
 
 MAX_ELEMENT_BYTES = 4096
-"""Maximum size of an encoded set element. The limit is low because elements are used as keys."""
+"""Maximum size of an encoded set element. The limit is low because elements are used as keys. A
+write rejects a larger element.
+"""
 
 MAX_DEPTH = 64
 """Maximum nesting depth of lists and dicts, which bounds the recursion when a value is copied.

@@ -83,6 +83,7 @@ RETRY_INTERVAL_NS = 10 * MILLISECOND
 """Initial backoff between requests to an acceptor. It doubles up to `Timing.reconnect_interval`."""
 
 MAX_CONFIRMATION_BYTES = 256
+"""Maximum size of a confirmation request, whose three IDs and counter cannot reach it."""
 
 MAX_TOMBSTONES_PER_SLICE = 500
 """Maximum number of tombstones to remove in one slice."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from coterie.gossip.effects import OperatorWarning, WarningKind
-from coterie.gossip.member import Address
+from coterie.gossip.member import Address, Claim, Origin
 from coterie.gossip.outbox import Outbox
 from coterie.gossip.timing import SECOND
 
@@ -15,6 +15,9 @@ REPEAT_INTERVAL_NS = 600 * SECOND
 MAX_WARNINGS = 64
 """Maximum number of remembered warnings. An evicted warning may be repeated early."""
 
+MALFORMED_PER_WARNING = 3
+"""Number of datagrams with malformed messages from one member that cause a warning."""
+
 
 class OperatorWarnings:
     """Emits each distinct `OperatorWarning` at most once per `REPEAT_INTERVAL_NS`."""
@@ -22,6 +25,22 @@ class OperatorWarnings:
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
         self._last_warned_at: OrderedDict[tuple[str, str, str], int] = OrderedDict()
+        self._malformed: dict[str, int] = {}
+        """The calls of `on_malformed` for each of the latest `MAX_WARNINGS` senders."""
+        outbox.transport.on_oversized = self._on_oversized
+
+    def _on_oversized(self, member: Claim, now: int) -> None:
+        self.warn("too large", now, member.address, member.name)
+
+    def on_malformed(self, origin: Origin, now: int) -> None:
+        """Count a malformed message from an authenticated sender, and warn about repetitions."""
+        count = self._malformed.pop(origin.name, 0) + 1
+        if count == MALFORMED_PER_WARNING:
+            self.warn("malformed", now, origin.reply_to.address, origin.name)
+        else:
+            self._malformed[origin.name] = count
+        if len(self._malformed) > MAX_WARNINGS:
+            del self._malformed[next(iter(self._malformed))]
 
     def warn(
         self,

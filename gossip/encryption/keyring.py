@@ -28,7 +28,9 @@ from coterie.gossip.identity import (
 
 SECRET_BYTES = 32
 MAX_SECRETS = 16
-"""Maximum number of secrets that are valid at the same time."""
+"""Maximum number of secrets that are valid at the same time. The API refuses to add a further
+secret, and a merge keeps the secrets of only one keyring.
+"""
 
 
 class Expulsion(NamedTuple):

@@ -114,6 +114,7 @@ class Dispatcher:
         self._keys = keys
         self._replication = replication
         self._drops = shared.drops
+        self._warnings = shared.warnings
         self._rate_limiter = RateLimiter()
         self._relay_rate_limiter = RateLimiter()
         """Limits indirect admission requests separately, so they never displace indirect probes."""
@@ -233,11 +234,15 @@ class Dispatcher:
     def process_backlog(self, now: int) -> None:
         """Handle the data of the oldest datagram in the backlog."""
         data = self._transport.take_received(now)
+        # Some handlers count a malformed message themselves, instead of raising `Dropped`.
+        malformed = self._drops.get("malformed")
         for message in data.messages:
             try:
                 self._route(message, data.origin, now)
             except Dropped as dropped:
                 self._drops[dropped.reason] += 1
+        if self._drops.get("malformed") != malformed:
+            self._warnings.on_malformed(data.origin, now)
 
     def _route(self, message: Message, origin: Origin, now: int) -> None:
         """Call the handler of `message`, now or when the baseline of its context has arrived."""

@@ -256,6 +256,7 @@ def _age_key(claim: Claim) -> str:
 def _parse(body: bytes) -> list[MissingMember]:
     """Parse a list. Raise `ValueError` or `Dropped` if the list is malformed."""
     entries = msgpack.unpackb(body)
+    # The member table and the restored claims of the sender each have at most `MAX_MEMBERS`.
     if type(entries) is not list or len(entries) > 2 * MAX_MEMBERS:
         raise ValueError("expected an array of members")
     field_count = len(MissingMember._fields)

@@ -33,9 +33,12 @@ _TYPES = (
 """The types of the fields on the wire, in the order of `encode_claim`."""
 
 MAX_EXTENSIONS_BYTES = 64
-"""Maximum size of `Claim.extensions`, so the largest claim fits in a datagram."""
+"""Maximum size of `Claim.extensions`, so the largest claim fits in a datagram. All fields of
+`encode_extensions` together take 63 bytes.
+"""
 
 port = integer(65535, 1)
+# A member whose tags exceed the inline limits puts their hash in its claim instead.
 _inline_tags = tuple_of(pair, MAX_INLINE_TAGS)
 
 

@@ -15,7 +15,9 @@ from coterie.crdt.core.keys import common_prefix_length
 from .envelope import Dropped
 
 MAX_SHARED_PREFIX_BYTES = 127
-"""Maximum length of a shared prefix. This also limits how much a message expands when decoded."""
+"""Maximum length of a shared prefix. This also limits how much a message expands when decoded. The
+encoder repeats the rest of a longer prefix.
+"""
 
 
 def pack_bounds(bounds: Sequence[bytes]) -> bytes:

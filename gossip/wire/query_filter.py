@@ -16,10 +16,12 @@ from typing import Any, NamedTuple
 from coterie.gossip.member import is_name
 
 MAX_WHERE_BYTES = 256
-"""Maximum total size of a filter's strings in UTF-8. The filter is sent with the query."""
+"""Maximum total size of a filter's strings in UTF-8. The filter is sent with the query. The sender
+and the receiver both enforce the limit with `check`.
+"""
 
 MAX_CONDITIONS = 16
-"""Maximum number of names in a filter, and also of tag conditions."""
+"""Maximum number of names in a filter, and also of tag conditions. Both sides use `check`."""
 
 
 class Condition(NamedTuple):

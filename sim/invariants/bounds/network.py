@@ -109,6 +109,8 @@ def _requests(peer: Peer, scale: Scale) -> Iterator[Size]:
     )
     yield "cached RPC responses", len(rpc._responses), MAX_CACHED_RESPONSES
     yield "pending RPCs", len(rpc._pending), MAX_OPEN_QUERIES * scale.members
+    yield "senders of malformed messages", len(peer.components.warnings._malformed), MAX_WARNINGS
+    yield "unreported oversized frames", len(peer.components.transport._oversized), 0
     yield "logged operator warnings", len(peer.components.warnings._last_warned_at), MAX_WARNINGS
 
 

@@ -63,8 +63,7 @@ def _replicas(peer: Peer, scale: Scale) -> Iterator[Size]:
     rebalancer = peer.rebalancer
     replicas = rebalancer.replicas
     yield "shards to move", len(rebalancer._transfers.moves), 2 * SHARDS * scale.members
-    failures = rebalancer._transfers._failures
-    yield "failed shard moves", sum(map(len, failures.values())), SHARDS * scale.members
+    yield "members with failed moves", len(rebalancer._transfers._failures), scale.members
     yield "shards", len(replicas.by_shard), SHARDS
     yield "unsettled shards", len(replicas.unsettled), SHARDS
     yield "shards that await repair", len(rebalancer._planner._awaiting_repair), SHARDS
