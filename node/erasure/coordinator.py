@@ -189,6 +189,8 @@ async def _catch_up(node: NodeContext, caught_up: set[Process]) -> None:
 
 async def _remove_from_store(node: NodeContext, target: ErasureTarget) -> None:
     """Remove the local leaves of `target`."""
+    # The caller of a cancelled erasure may already have written the key again.
+    await trio.lowlevel.checkpoint_if_cancelled()
     peer = node.active_peer()
     # `delete_map_key` writes a tombstone, which also defeats an older put that has not arrived yet.
     # The tombstone contains the key, which the erasure of a sharded entry must not spread to all

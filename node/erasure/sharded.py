@@ -24,6 +24,7 @@ import trio
 from coterie.crdt.core.clock import MAX_TIMESTAMP
 from coterie.gossip import Peer
 from coterie.gossip.roster import Process, Roster
+from coterie.gossip.sharding.erasure import Selection
 from coterie.node.erasure.sharded_pass import (
     POLL_INTERVAL_SECONDS,
     SHARDED_ERASURE_TOPIC,
@@ -35,7 +36,7 @@ from coterie.node.erasure.sharded_pass import (
     parse_report,
 )
 from coterie.node.erasure.target import ErasureTarget
-from coterie.node.errors import unwrap_single_exception
+from coterie.node.errors import NodeClosed, unwrap_single_exception
 from coterie.node.logs.events import log_event
 from coterie.node.messaging import Answers, Messaging
 from coterie.node.storage.shard_calls import ShardCalls
@@ -239,12 +240,39 @@ class ShardedErasure:
     async def _collect_reports(
         self, answers: Answers, recipients: list[str] | None
     ) -> dict[str, PassReport]:
-        responses = await collect_responses(self._active_peer(), answers, recipients)
+        """Wait for the reports of a pass.
+
+        A cancellation cannot stop the members that execute the pass, and they would also erase the
+        caller's next write. A background task therefore collects the reports, and that write waits.
+        """
+        peer = self._active_peer()
+        responses: dict[Process, Any] = {}
+        ended = trio.Event()
+
+        @trio.lowlevel.enable_ki_protection
+        async def collect() -> None:
+            try:
+                responses.update(await collect_responses(peer, answers, recipients))
+            finally:
+                self._calls.abandoned_passes.pop(ended, None)
+                ended.set()
+
+        if self._messaging.nursery is None:
+            raise NodeClosed("the node is leaving", remedy="use another node")
+        self._messaging.nursery.start_soon(collect)
+        try:
+            await ended.wait()
+        finally:
+            if not ended.is_set():
+                self._calls.abandoned_passes[ended] = self._is_selected
         return {
             process.name: report
             for process, payload in responses.items()
             if (report := parse_or_count(self._calls, parse_report, payload))
         }
+
+    def _is_selected(self, name: str, full_key: bytes) -> bool:
+        return Selection(self._target.selectors([name])).has(full_key)
 
     def _has_found_nothing(self, reports: Iterable[PassReport]) -> bool:
         """Return whether every member searched the same maps as this one, and found no entry."""

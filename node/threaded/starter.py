@@ -32,11 +32,12 @@ from threading import Thread
 
 from coterie.crdt.core.locks import RLock
 from coterie.gossip import Address
+from coterie.node.errors import NodeError
 from coterie.node.messaging import Answerer
 from coterie.node.threaded import fork_server, process_family
 from coterie.node.threaded.base import ThreadedNodeBase
 from coterie.node.threaded.forks import Siblings
-from coterie.node.threaded.process import leave_at_exit, reject_green_threads
+from coterie.node.threaded.process import leave_at_exit, pending_exits, reject_green_threads
 from coterie.node.threaded.process_family import Role
 from coterie.node.threaded.query_handlers import in_worker_thread
 from coterie.node.threaded.thread import left_error
@@ -121,14 +122,21 @@ class Starter:
 
     def _start_now(self) -> None:
         """Start the node's thread, and wait until the node is running."""
-        # If gunicorn runs as root with `--user`, the block runs as that user and the flag is true.
-        with process_family.as_service_user() as self._started_as_worker_user:
-            thread = self._owner._start_thread()
-            try:
-                thread.started.result()
-            except BaseException:
-                thread.stop()
-                raise
+        owner = self._owner
+        for exited in pending_exits(owner):
+            exited.result()
+        previous_thread = owner._thread
+        try:
+            # If gunicorn runs as root with `--user`, the block runs as that user and sets the flag.
+            with process_family.as_service_user() as self._started_as_worker_user:
+                owner._start_thread().started.result()
+        except NodeError:
+            # The thread has ended, or belongs to a concurrent start.
+            raise
+        except BaseException:
+            if owner._thread is not None and owner._thread is not previous_thread:
+                owner._thread.stop()
+            raise
 
     # Before a fork, in the parent.
 

@@ -177,7 +177,8 @@ def test_close_cancels_the_start_and_the_calls_that_wait_for_it(monkeypatch, cls
     waiting = [in_thread(node.start)]
     until(pause.reached.is_set)
     waiting += [in_thread(node.wait_ready), in_thread(node.leave)]
-    until(lambda: len(node._thread._pending_calls) == 2)
+    # `leave` submits two calls, of which only the second can be cancelled.
+    until(lambda: len(node._thread._pending_calls) == 3)
     run(node.close)
     assert all(isinstance(call.exception(30), NodeClosed) for call in waiting)
     assert node.phase == "left"

@@ -133,7 +133,6 @@ def test_cancelled_start_cleans_up(caplog):
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        await asyncio.to_thread(a._thread.exited.result, 20)
         async with a:
             assert a.phase == "running"
 
