@@ -5,6 +5,7 @@ import base64
 import inspect
 import logging
 import secrets
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -330,12 +331,13 @@ def test_call_is_cancelled_by_an_interrupt_before_the_wait(monkeypatch):
 
 @pytest.mark.parametrize("step", [(NodeThread, "__init__"), (BlockingNode, "_start_thread")])
 def test_start_is_undone_by_an_interrupt_before_the_wait(monkeypatch, step):
-    settings = config("a", data_dir="a")
+    settings = config("interrupted", data_dir="a")
     interrupt_after(monkeypatch, *step)
     with pytest.raises(Interrupt):
         BlockingNode(settings).start()
     with BlockingNode(settings) as node:
         assert node.phase == "running"
+    until(lambda: "coterie interrupted" not in {thread.name for thread in threading.enumerate()})
 
 
 def test_leader_resigns_although_its_resignation_is_interrupted(monkeypatch):
