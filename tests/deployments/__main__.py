@@ -21,7 +21,7 @@ from multiprocessing import Pool
 from typing import NamedTuple
 
 from tests.deployments.history import History, run_history, run_scenario
-from tests.deployments.scenarios.catalog import SCENARIOS, SEEDS_PER_SCENARIO
+from tests.deployments.scenarios.catalog import SCENARIOS, count_seeds
 
 
 class Job(NamedTuple):
@@ -35,7 +35,9 @@ class Job(NamedTuple):
 def list_jobs(seeds: range, only: str | None) -> list[Job]:
     """Return the selected runs. The scenarios come first, because they find bugs sooner."""
     if only is None:
-        return list_jobs(seeds[:SEEDS_PER_SCENARIO], "scenarios") + list_jobs(seeds, "histories")
+        jobs = list_jobs(seeds, "scenarios")
+        first_jobs = [job for job in jobs if job.seed in seeds[: count_seeds(job.scenario)]]
+        return first_jobs + list_jobs(seeds, "histories")
     if only == "histories":
         return [Job(seed) for seed in seeds]
     names = list(SCENARIOS) if only == "scenarios" else [only]

@@ -29,6 +29,9 @@ P10. An absence sees fewer than `horizon_events` deletes (DATA-21).
 P11. After an outage in the scenario `batches`, at most three batches are written until the member
     has caught up (DATA-11). In `directories`, one member keeps its latest directory (DATA-19,
     COORD-27).
+P12. After a fault inside bulk work, the cluster recovers before the restart, the new member, the
+    backup and the erasure. An application cancels its own sharded writes before it leaves. In the
+    scenario `bursts`, no pull is compacted between the burst and the fault.
 
 Allowances:
 

@@ -41,6 +41,8 @@ class Process(ABC):
     node: Node | None = None
     """The node, from the end of its start until its leave."""
     is_killed: bool = False
+    is_leaving: bool = False
+    """Whether the program has returned, after which the node leaves."""
     was_paused: bool = False
     program_scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     stop_requested: trio.Event = field(default_factory=trio.Event)
@@ -150,6 +152,7 @@ class Fleet(ABC):
             with process.program_scope:
                 process.node = node
                 await self.program(process)
+                process.is_leaving = True
             process.node = None
 
     def _on_exit(self, process: Process) -> None:

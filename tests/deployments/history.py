@@ -17,6 +17,7 @@ from unittest.mock import patch
 
 import trio
 
+from coterie.gossip.peer_context import PeerContext
 from coterie.node.errors import leaf_exceptions
 from coterie.sim.app import run
 from coterie.sim.app.pauses import current_process
@@ -93,7 +94,7 @@ def run_scenario(name: str, seed: int) -> History:
     return history
 
 
-def _simulate(history: History, play: Play, thresholds: dict[str, int]) -> None:
+def _simulate(history: History, play: Play, thresholds: dict[str, object]) -> None:
     """Run `play` on simulated hosts, and record the outcome in `history`."""
     started = time.process_time()
     with _capture_log(history), _patch_product(history, thresholds), TemporaryDirectory() as path:
@@ -114,7 +115,8 @@ async def _main(history: History, play: Play, directory: Path) -> None:
         history.counts = timeline.counts
         clients = Clients(timeline, Random(f"clients {history.seed}"), directory)
         try:
-            await play(timeline, clients)
+            with _forbid_rejections(timeline):
+                await play(timeline, clients)
         finally:
             history.failure = history.failure or timeline.violation
             history.counts["virtual seconds"] = round(trio.current_time())
@@ -123,7 +125,28 @@ async def _main(history: History, play: Play, directory: Path) -> None:
 
 
 @contextmanager
-def _patch_product(history: History, extra_thresholds: dict[str, int]) -> Iterator[None]:
+def _forbid_rejections(timeline: Timeline) -> Iterator[None]:
+    """Fail at the instant at which a member drops a message as malformed. All senders are honest.
+
+    A check at the end would miss the processes that have exited.
+    """
+
+    class Drops(Counter):
+        def __setitem__(self, reason: str, count: int) -> None:
+            if reason == "malformed":
+                timeline.log(traceback.format_exc())
+                timeline.fail(f"{current_process.get()} dropped a message as malformed")
+            super().__setitem__(reason, count)
+
+    def create_context(*arguments, **keywords) -> PeerContext:
+        return PeerContext(*arguments, **keywords, drops=Drops())
+
+    with patch("coterie.gossip.wiring.components.PeerContext", create_context):
+        yield
+
+
+@contextmanager
+def _patch_product(history: History, extra_thresholds: dict[str, object]) -> Iterator[None]:
     """Remove the threads and the entropy of backups and caches, and set the thresholds."""
 
     async def run_inline(function, *arguments, **_):

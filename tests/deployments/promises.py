@@ -137,7 +137,7 @@ class Promises:
         holders = _holders(members, name, key, [write])
         if len({each.name for each in holders}) < copies and current_time() < write.earliest_expiry:
             self._fail(f"a sharded write returned, but only {holders} have saved {key!r}: {write}")
-        shard, _ = _locate(name, key)
+        shard, _ = locate(name, key)
         for stamp, *dot, _ in (each for p in holders for each in _shard_entry(p, name, key)):
             if (first := self._shard_dots.setdefault((shard, *dot), (key, stamp))) != (key, stamp):
                 self._fail(f"shard {shard} has used the dot {dot} for {first} and for {key!r}")
@@ -242,14 +242,15 @@ def _records(process: Process) -> dict[bytes, bytes]:
     return next(iter(process.files.values()), {})
 
 
-def _locate(name: str, key: str) -> tuple[int, bytes]:
+def locate(name: str, key: str) -> tuple[int, bytes]:
+    """Return the shard of an entry of the sharded map `name`, and its key in that shard."""
     full_key = map_prefix(name) + encode_key(key)
     return shard_of(full_key), full_key
 
 
 def _shard_entry(process: Process, name: str, key: str) -> Entry:
     """Return the writes of `key` on the disk of `process`, or in its memory if it has no disk."""
-    shard, full_key = _locate(name, key)
+    shard, full_key = locate(name, key)
     if process.has_disk:
         record = _records(process).get(SHARD_PREFIX + shard.to_bytes(2, "big") + full_key)
         return decode_fragment(record).entries[full_key] if record else ()

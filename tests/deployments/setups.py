@@ -58,6 +58,8 @@ class Setup:
     """
     forbids_bootstrap: bool = False
     """Whether the operator sets `bootstrap = false` once the cluster exists."""
+    lowers_horizon: bool = True
+    """Whether a small history lowers the setting `horizon_events`."""
 
     @classmethod
     def draw(cls, random: Random, *, is_small: bool) -> Setup:

@@ -6,17 +6,34 @@ The optional arguments select mutants by name. The exit status is 1 if a mutant 
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import count
 
 from tests.deployments.history import History, run_history, run_scenario
-from tests.deployments.scenarios.catalog import SEEDS_PER_SCENARIO
+from tests.deployments.scenarios.catalog import count_seeds
 from tests.planting import Bug
 
 MAX_CPU_SECONDS = 300
 
 OUTDATED_MUTANT_ERRORS = "AttributeError", "IndexError", "NameError", "TypeError"
 """Errors that mean that a mutant no longer matches the code. They do not count as a catch."""
+
+
+class Bugs:
+    """Several changes that are planted together."""
+
+    def __init__(self, *bugs: Bug) -> None:
+        self._bugs = bugs
+
+    @contextmanager
+    def planted(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for bug in self._bugs:
+                stack.enter_context(bug.planted())
+            yield
+
 
 HISTORY_MUTANTS = {
     # Premature confirmation.
@@ -279,6 +296,42 @@ SCENARIO_MUTANTS = {
             "crdt.types.bounded_counter:BoundedCounter._move", "== [name]", "is None"
         ),
     },
+    "bursts": {
+        "senders-ignore-the-limit-of-contexts": Bug(
+            "crdt.core.codec:max_keys_ahead", "max(1, MAX_EXTRA", "max(2**20, MAX_EXTRA"
+        ),
+        "senders-respect-only-the-old-decoder": Bug(
+            "crdt.store.message_builder:MessageBuilder.encode",
+            "limit_usage(fragment, counts_each_key=counts_each_key)",
+            "counts_each_key and limit_usage(fragment, counts_each_key=True)",
+        ),
+        "backup-has-the-limits-of-a-message": Bug(
+            "crdt.maintenance.backup:decode_chunk", "keys_ahead=False", "keys_ahead=True"
+        ),
+    },
+    "transfers": {
+        "large-entry-joins-a-full-transfer": Bug(
+            "crdt.types.shard:Shard.encode_missing",
+            "entry_size > MAX_SHARD_TRANSFER_BYTES",
+            "False",
+        ),
+    },
+    "restores": {
+        # Each of these three fixes alone keeps the writes replicating after a cancellation.
+        "writes-await-a-cancelled-restore": Bugs(
+            Bug("node.backup.restore:_merge_store", "cancel_shielded_checkpoint", "checkpoint"),
+            Bug(
+                "gossip.replication.restore:BackupRestore.merge_next_range",
+                "if high is None:",
+                "if not low:",
+            ),
+            Bug(
+                "crdt.store.batch:_dependencies_up_to",
+                "if context.holds(",
+                "if (replica, last) not in context or context.holds(",
+            ),
+        ),
+    },
 }
 """The bugs that each scenario must catch."""
 
@@ -295,7 +348,7 @@ def find_catch(name: str) -> tuple[History | None, float]:
     seeds = count(FIRST_SEEDS.get(name, 0))
     if name in SCENARIO_OF:
         run = partial(run_scenario, SCENARIO_OF[name])
-        seeds = range(SEEDS_PER_SCENARIO)
+        seeds = range(count_seeds(SCENARIO_OF[name]))
     seconds = 0.0
     for seed in seeds:
         with MUTANTS[name].planted():
@@ -316,7 +369,9 @@ def main(names: list[str]) -> int:
     for name in names or MUTANTS:
         history, seconds = find_catch(name)
         survivors += history is None
-        outcome = f"seed {history.seed}: {history.failure:.200}" if history else "SURVIVED"
+        outcome = "SURVIVED"
+        if history:
+            outcome = f"seed {history.seed}: {history.failure.splitlines()[-1]:.200}"
         source = SCENARIO_OF.get(name, "histories")
         print(f"{name:40} {source:15} {seconds:5.1f} CPU s  {outcome}", flush=True)
     print(f"{len(names or MUTANTS)} deployment mutants, {survivors} survived")

@@ -110,7 +110,7 @@ class SimulatedFleet(Fleet):
             observer=observer,
             bootstrap=self.may_bootstrap,
         )
-        if setup.is_small:
+        if setup.is_small and setup.lowers_horizon:
             config = replace(config, horizon_events=HORIZON_EVENTS)
         node = Node(config)
         process = SimulatedProcess(

@@ -10,8 +10,10 @@ from random import Random
 from coterie.gossip.timing import SECOND
 from coterie.sim.plans.thresholds import THRESHOLDS
 
+SHARDS = 16
+
 COMPACTION = {
-    "gossip.sharding.shard_numbers.SHARDS": 16,
+    "gossip.sharding.shard_numbers.SHARDS": SHARDS,
     "gossip.sharding.writer_table.MIN_SHARDS_PER_WRITER": 2,
     "gossip.counters.archived_parts.ARCHIVE_DELAY_NS": 500_000_000,
     "gossip.replication.baselines.MAX_CONTEXT_WIDTH": 1,

@@ -3,17 +3,20 @@
 from tests.deployments.scenarios.acknowledgments import ThirdMemberAcks
 from tests.deployments.scenarios.base import Scenario
 from tests.deployments.scenarios.batches import BatchStream
+from tests.deployments.scenarios.bursts import InterruptedBurst
 from tests.deployments.scenarios.deadlines import NearDeadline
 from tests.deployments.scenarios.directories import OldDirectories
 from tests.deployments.scenarios.expiries import MassExpiry
 from tests.deployments.scenarios.leaves import LeaveOutage
+from tests.deployments.scenarios.range_syncs import InterruptedRangeSync
+from tests.deployments.scenarios.restores import InterruptedRestore
 from tests.deployments.scenarios.rights import RightsHandover
 from tests.deployments.scenarios.shards import ShardRaces
 from tests.deployments.scenarios.starts import StartOutage
 from tests.deployments.scenarios.tombstones import LatePuts
+from tests.deployments.scenarios.transfers import InterruptedTransfer
 
-SEEDS_PER_SCENARIO = 12
-"""Without `--only`, each scenario runs with this many of the seeds."""
+MIN_SEEDS_PER_SCENARIO = 12
 
 SCENARIOS: dict[str, type[Scenario]] = {
     "starts": StartOutage,
@@ -26,4 +29,13 @@ SCENARIOS: dict[str, type[Scenario]] = {
     "shards": ShardRaces,
     "batches": BatchStream,
     "rights": RightsHandover,
+    "bursts": InterruptedBurst,
+    "range_syncs": InterruptedRangeSync,
+    "transfers": InterruptedTransfer,
+    "restores": InterruptedRestore,
 }
+
+
+def count_seeds(name: str) -> int:
+    """Return how many seeds the scenario `name` runs by default, which reach all its variants."""
+    return max(MIN_SEEDS_PER_SCENARIO, len(SCENARIOS[name].VARIANTS))

@@ -18,6 +18,8 @@ class Secret(NamedTuple):
     name: str
     key: str | None
     text: str
+    kind: str
+    """The type of the value: "map", "set" or "sharded"."""
 
 
 class Erasures(Workload):
@@ -35,9 +37,9 @@ class Erasures(Workload):
         if not process.is_ready or self._timeline.is_stranded(process, began):
             return
         kind = self._random.choice(["map", "set", "name"] + ["sharded"] * self._setup.uses_shards)
-        secret = Secret(f"personal {kind}", text, text)
+        secret = Secret(f"personal {kind}", text, text, kind)
         if kind == "name":
-            secret = Secret(self._unique("customer"), None, text)
+            secret = Secret(self._unique("customer"), None, text, "set")
         try:
             await process.call_async(_write, secret, self._timeout)
         except CopiesUnreachable as error:
@@ -56,9 +58,12 @@ class Erasures(Workload):
             await self._erase(process, self._written.pop())
 
     async def erase_oldest(self, process: Process) -> None:
-        """Erase a secret in a healthy cluster, and declare the lost disks gone if necessary."""
+        """Erase the oldest secret in a healthy cluster."""
         await self.request(process)
-        secret = self._written.pop(0)
+        await self.erase_completely(process, self._written.pop(0))
+
+    async def erase_completely(self, process: Process, secret: Secret) -> None:
+        """Erase `secret`, and declare the lost disks gone if necessary."""
         if waiting := await self._erase(process, secret):
             for name in waiting:
                 process.node.force_leave(name, disk_gone=True)
@@ -95,15 +100,17 @@ class Erasures(Workload):
 
 
 async def _write(node, secret: Secret, timeout: float) -> None:
-    if secret.name == "personal sharded":
+    if secret.kind == "sharded":
         await node.sharded(secret.name).put(secret.key, secret.text, timeout=timeout)
-    elif secret.name == "personal map":
+    elif secret.kind == "map":
         node.map(secret.name)[secret.key] = secret.text
     else:
         node.set(secret.name).add(secret.text)
 
 
 async def _exists(node, secret: Secret, timeout: float) -> bool:
-    if secret.name == "personal sharded":
+    if secret.kind == "sharded":
         return bool(await node.sharded(secret.name).get(secret.key, timeout=timeout))
-    return secret.text in (node.map if secret.name == "personal map" else node.set)(secret.name)
+    if secret.kind == "map":
+        return secret.key in node.map(secret.name)
+    return secret.text in node.set(secret.name)

@@ -1,0 +1,120 @@
+"""A fault strikes when a member has received only a part of many overwrites and deletes.
+
+A push carries all updates of a key together, so that part has many gaps. If the writer dies
+before its commit, the gaps stay forever.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import replace
+from random import Random
+from unittest.mock import patch
+
+from coterie.gossip.replication import pull_responses
+from tests.deployments.fleet import Process
+from tests.deployments.ledger import context_of
+from tests.deployments.scenarios.bulk import BulkScenario, call_concurrently, list_variants
+from tests.deployments.setups import Setup
+from tests.deployments.workloads.erasures import Secret
+
+KEYS = 700
+
+SHARDED_KEYS = 100
+"""Each sharded write costs several messages, so a sharded burst is shorter."""
+
+WRITES_PER_KEY = 4
+
+DELETE_PROBABILITY = 0.2
+
+OTHER_TYPES_EVERY = 700
+"""After this many writes to the map, the burst also changes sets, counters and the other types."""
+
+
+class InterruptedBurst(BulkScenario):
+    """Strikes the writer, or a member that receives the writes."""
+
+    # Only a killed writer leaves permanent gaps, so that fault gets enough seeds for all decoders.
+    VARIANTS = (
+        *list_variants(["writer"], ["kill"] * 4),
+        *list_variants(["writer", "reader", "sharded writer", "shard replica"]),
+    )
+
+    @staticmethod
+    def adjust_setup(setup: Setup, variant: str, random: Random) -> Setup:
+        # A burst has more deletes than the lowered horizon allows during an absence (P10).
+        return replace(BulkScenario.adjust_setup(setup, variant, random), lowers_horizon=False)
+
+    @staticmethod
+    def draw_thresholds(random: Random) -> dict[str, object]:
+        # Small pushes spread the burst over time, as the usual pushes do with a larger burst.
+        return BulkScenario.draw_thresholds(random) | {
+            "gossip.replication.push_sender.MAX_SLICE_DATAGRAMS": 1,
+            "gossip.replication.push_sender.FRAGMENT_DATAGRAMS": 1,
+        }
+
+    async def _interrupt_work(self, target: str, fault: str) -> None:
+        writer, *readers = self._shuffled_members()
+        if self._setup.uses_shards:
+            victim = writer if target == "sharded writer" else readers[0]
+            await self._interrupt_sharded_burst(writer, victim, fault)
+            return
+        for number in range(KEYS // 4):
+            self._clients.maps.write(readers[0], f"bulk {number}", "old")
+        await self._recovery.wait_for_replication()
+        before = context_of(writer).count_dots()
+        self._write_burst(writer)
+
+        def count_received(reader: Process) -> int:
+            return reader.runtime.peer.store.context.count_dots() - before
+
+        # A compacted pull, or a large fragment, would deliver the rest of the burst at once.
+        with patch.multiple(
+            pull_responses, MIN_OVERWRITES_FOR_COMPACTION=math.inf, STREAM_FRAGMENT_DATAGRAMS=1
+        ):
+            await self._wait_until_inside(
+                "the burst", lambda: max(map(count_received, readers)), count_received(writer)
+            )
+        victim = writer if target == "writer" else max(readers, key=count_received)
+        await self._strike(victim, fault)
+
+    def _write_burst(self, writer: Process) -> None:
+        for index, (key, value) in enumerate(self._draw_writes(KEYS)):
+            self._clients.maps.write(writer, key, value)
+            if index % OTHER_TYPES_EVERY == 0:
+                self._clients.values.change_all(writer)
+
+    async def _interrupt_sharded_burst(self, writer: Process, victim: Process, fault: str) -> None:
+        writes = [(writer, key, value) for key, value in self._draw_writes(SHARDED_KEYS)]
+        finished = []
+
+        async def write(*arguments) -> None:
+            await self._clients.shards.write(*arguments)
+            finished.append(arguments)
+
+        async with self._running(writer, call_concurrently, write, writes) as burst:
+            await self._wait_until_inside("the burst", lambda: len(finished), len(writes))
+            if victim is writer and fault in ("kill", "leave"):
+                burst.cancel()
+            await self._strike(victim, fault)
+
+    def _draw_writes(self, key_count: int) -> Iterator[tuple[str, str | None]]:
+        """Yield keys, each with a value or with None for a delete."""
+        for index in range(key_count * WRITES_PER_KEY):
+            is_delete = self._random.random() < DELETE_PROBABILITY
+            value = None if is_delete else f"{index} {self._random.randbytes(20).hex()}"
+            yield f"bulk {self._random.randrange(key_count)}", value
+
+    async def _erase(self) -> None:
+        """Erase an entry of the burst, whose earlier writes may be lost."""
+        process = self._shuffled_members()[0]
+        if self._setup.uses_shards:
+            await super()._erase()
+            return
+        entries = process.node.map("plain").items()
+        key, value = self._random.choice(
+            [(key, value) for key, value in entries if key.startswith("bulk") and value != "old"]
+        )
+        self._clients.maps.write(process, key, None)
+        await self._clients.erasures.erase_completely(process, Secret("plain", key, value, "map"))
