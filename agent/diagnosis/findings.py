@@ -16,6 +16,7 @@ CHECKED_EVENTS = (
     "certificate.expired",
     "data.behind",
     "data.lost",
+    "data.partial",
     "network.small_mtu",
     "secret.outdated",
 )

@@ -45,4 +45,5 @@ class StrandedSync:
         merger = self._store.range_merger
         if merger.finish_without_peer():
             self._partial_sync = merger.completed_syncs
+            shared.warnings.warn("data partial", now)
         stability.schedule_truncation(now)

@@ -117,7 +117,7 @@ async def check_ordinary_life(cluster, node):
 @pytest.mark.parametrize("members", [1, 2])
 @pytest.mark.parametrize("fault", ["error", "kill", "leave"])
 @simulated
-async def test_interrupted_merge_harms_nothing_else(tmp_path, fault, members, count):
+async def test_interrupted_merge_harms_nothing_else(tmp_path, caplog, fault, members, count):
     path = tmp_path / "backup"
     await back_up(path, count)
     async with SimulatedCluster(members, seed=2) as cluster:
@@ -130,6 +130,7 @@ async def test_interrupted_merge_harms_nothing_else(tmp_path, fault, members, co
         node = cluster["n0"]
         assert 0 < len(node.map("prices")) < count
         assert has_partial_data(node) == (members == 1)
+        assert ("repeat the restore" in caplog.text) == (members == 1)
         del node.map("prices")["k00000"]
         node.map("prices")["k00599"] = "later"
         await check_ordinary_life(cluster, node)

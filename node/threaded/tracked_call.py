@@ -1,0 +1,31 @@
+"""Lets another thread wait until a call that it has cancelled has really ended.
+
+A cancelled restore still finishes its merge. If the caller continued at once and cleared a map, the
+rest of the merge would refill the map.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Generic, TypeVar
+
+import trio
+
+T = TypeVar("T")
+
+
+class TrackedCall(Generic[T]):
+    """An async function that runs once, in the node's thread."""
+
+    def __init__(self, function: Callable[[], Awaitable[T]]) -> None:
+        self._function = function
+        self.is_running = False
+        self.ended = trio.Event()
+
+    async def run(self) -> T:
+        self.is_running = True
+        try:
+            return await self._function()
+        finally:
+            self.is_running = False
+            self.ended.set()
