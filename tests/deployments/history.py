@@ -90,7 +90,7 @@ def run_scenario(name: str, seed: int) -> History:
         await scenario(timeline, clients, random).run(variant)
 
     with patch.object(ledger, "EXPIRY_TOLERANCE_SECONDS", scenario.EXPIRY_TOLERANCE_SECONDS):
-        _simulate(history, play, scenario.draw_thresholds(random))
+        _simulate(history, play, scenario.draw_thresholds(variant, random))
     return history
 
 

@@ -300,13 +300,13 @@ SCENARIO_MUTANTS = {
         "senders-ignore-the-limit-of-contexts": Bug(
             "crdt.core.codec:max_keys_ahead", "max(1, MAX_EXTRA", "max(2**20, MAX_EXTRA"
         ),
-        "senders-respect-only-the-old-decoder": Bug(
-            "crdt.store.message_builder:MessageBuilder.encode",
-            "limit_usage(fragment, counts_each_key=counts_each_key)",
-            "counts_each_key and limit_usage(fragment, counts_each_key=True)",
-        ),
         "backup-has-the-limits-of-a-message": Bug(
             "crdt.maintenance.backup:decode_chunk", "keys_ahead=False", "keys_ahead=True"
+        ),
+    },
+    "range_syncs": {
+        "push-ignores-the-limit-of-dead-dots": Bug(
+            "gossip.replication.push_sender:_is_accepted", "not fragment.key_contexts", "True"
         ),
     },
     "transfers": {

@@ -26,7 +26,7 @@ class ThirdMemberAcks(Scenario):
         return setup
 
     @staticmethod
-    def draw_thresholds(random: Random) -> dict[str, int]:
+    def draw_thresholds(_variant: str, random: Random) -> dict[str, int]:
         # A request for more writers than this carries a hash instead of a list.
         return {"gossip.replication.ack_client.MAX_LISTED_SPANS": random.choice([1, 4])}
 

@@ -69,7 +69,7 @@ class Scenario(ABC):
         """Return `setup` with the properties that `variant` needs."""
 
     @staticmethod
-    def draw_thresholds(_random: Random) -> dict[str, object]:
+    def draw_thresholds(_variant: str, _random: Random) -> dict[str, object]:
         """Return the thresholds to set in addition to those of `thresholds.py`."""
         return {}
 

@@ -33,7 +33,7 @@ class BatchStream(Scenario):
         return make_durable(setup) if variant == "restarts" else setup
 
     @staticmethod
-    def draw_thresholds(random: Random) -> dict[str, int]:
+    def draw_thresholds(_variant: str, random: Random) -> dict[str, int]:
         # With these values, a range sync needs several requests for the accounts.
         return {
             "gossip.replication.range_sync_client.MAX_KEYS_WITHOUT_RANGE_HASHES": 1,

@@ -51,6 +51,13 @@ OLD_DECODER = {
 }
 """Gives all members the stricter limit of release 0.9.0, and tells the senders so."""
 
+LIMITS = {
+    "low old limits": LOW_DECODER_LIMITS | OLD_DECODER,
+    "low limits": LOW_DECODER_LIMITS,
+    "real limits": {},
+}
+"""A variant may end with one of these names. Otherwise the seed chooses the limits."""
+
 
 def list_variants(targets: Sequence[str], faults: Sequence[str] = FAULTS) -> tuple[str, ...]:
     """Return every fault at every target, with and without disks."""
@@ -80,17 +87,18 @@ class BulkScenario(Scenario):
     @staticmethod
     def adjust_setup(setup: Setup, variant: str, random: Random) -> Setup:
         setup = replace(setup, uses_shards="shard" in variant, sets_expected=False, seeds="dns")
-        if not variant.endswith("no disks"):
+        if "no disks" not in variant:
             return make_durable(setup)
         handicap = "slow link" if setup.handicap == "slow link" else "nothing"
         return replace(setup, has_disks=False, handicap=handicap)
 
     @staticmethod
-    def draw_thresholds(random: Random) -> dict[str, object]:
-        return random.choice([LOW_DECODER_LIMITS | OLD_DECODER, LOW_DECODER_LIMITS, {}])
+    def draw_thresholds(variant: str, random: Random) -> dict[str, object]:
+        named = [name for name in LIMITS if variant.endswith(name)]
+        return LIMITS[random.choice(named or list(LIMITS))]
 
     async def _play(self, variant: str) -> None:
-        target, fault, _ = variant.split(", ")
+        target, fault, *_ = variant.split(", ")
         await self._interrupt_work(target, fault)
         await self._write_everywhere()
         await self._recovery.recover()

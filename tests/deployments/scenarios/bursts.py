@@ -15,7 +15,7 @@ from unittest.mock import patch
 from coterie.gossip.replication import pull_responses
 from tests.deployments.fleet import Process
 from tests.deployments.ledger import context_of
-from tests.deployments.scenarios.bulk import BulkScenario, call_concurrently, list_variants
+from tests.deployments.scenarios.bulk import LIMITS, BulkScenario, call_concurrently, list_variants
 from tests.deployments.setups import Setup
 from tests.deployments.workloads.erasures import Secret
 
@@ -31,13 +31,21 @@ DELETE_PROBABILITY = 0.2
 OTHER_TYPES_EVERY = 700
 """After this many writes to the map, the burst also changes sets, counters and the other types."""
 
+WORST_CASE = {
+    "gossip.replication.progress.ProgressTracker.accepts_short_context": lambda *_: False,
+    "crdt.maintenance.backup.BACKUP_CHUNK_KEYS": KEYS,
+}
+"""Every push has the writer's full context, as the response to a pull does. Each delivered key then
+keeps an extra context, and one chunk of a backup has all these keys.
+"""
+
 
 class InterruptedBurst(BulkScenario):
     """Strikes the writer, or a member that receives the writes."""
 
-    # Only a killed writer leaves permanent gaps, so that fault gets enough seeds for all decoders.
+    # Only a killed writer leaves permanent gaps, so that fault meets each set of limits.
     VARIANTS = (
-        *list_variants(["writer"], ["kill"] * 4),
+        *(f"{kill}, {limits}" for kill in list_variants(["writer"], ["kill"]) for limits in LIMITS),
         *list_variants(["writer", "reader", "sharded writer", "shard replica"]),
     )
 
@@ -47,12 +55,15 @@ class InterruptedBurst(BulkScenario):
         return replace(BulkScenario.adjust_setup(setup, variant, random), lowers_horizon=False)
 
     @staticmethod
-    def draw_thresholds(random: Random) -> dict[str, object]:
+    def draw_thresholds(variant: str, random: Random) -> dict[str, object]:
         # Small pushes spread the burst over time, as the usual pushes do with a larger burst.
-        return BulkScenario.draw_thresholds(random) | {
+        thresholds = BulkScenario.draw_thresholds(variant, random) | {
             "gossip.replication.push_sender.MAX_SLICE_DATAGRAMS": 1,
             "gossip.replication.push_sender.FRAGMENT_DATAGRAMS": 1,
         }
+        if variant.endswith("limits"):
+            thresholds |= WORST_CASE
+        return thresholds
 
     async def _interrupt_work(self, target: str, fault: str) -> None:
         writer, *readers = self._shuffled_members()

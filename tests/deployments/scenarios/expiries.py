@@ -34,7 +34,7 @@ class MassExpiry(Scenario):
         return make_durable(setup) if variant == "shutdown" else setup
 
     @staticmethod
-    def draw_thresholds(random: Random) -> dict[str, int]:
+    def draw_thresholds(_variant: str, random: Random) -> dict[str, int]:
         keys_per_slice = random.choice([2, 5, 20])
         return {
             "gossip.expiry.entry_expiry.MAX_EXPIRED_KEYS_PER_SLICE": keys_per_slice,

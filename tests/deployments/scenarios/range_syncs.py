@@ -32,9 +32,9 @@ class InterruptedRangeSync(BulkScenario):
         return replace(BulkScenario.adjust_setup(setup, variant, random), commit_seconds=0.001)
 
     @staticmethod
-    def draw_thresholds(random: Random) -> dict[str, object]:
+    def draw_thresholds(variant: str, random: Random) -> dict[str, object]:
         # The sync takes many round trips, and usually merges ranges before it has all of them.
-        return BulkScenario.draw_thresholds(random) | {
+        return BulkScenario.draw_thresholds(variant, random) | {
             "gossip.replication.range_sync_server.MAX_RESPONSE_KEYS": 128,
             "gossip.wiring.commit_scheduler.MAX_DELAYED_KEYS": 100,
             "gossip.replication.range_sync_client.MAX_BUFFERED_BYTES": random.choice([1, 1, 2**20]),

@@ -58,8 +58,8 @@ class InterruptedRestore(BulkScenario):
     """What each key must have after a complete restore."""
 
     @staticmethod
-    def draw_thresholds(random: Random) -> dict[str, object]:
-        return BulkScenario.draw_thresholds(random) | {
+    def draw_thresholds(variant: str, random: Random) -> dict[str, object]:
+        return BulkScenario.draw_thresholds(variant, random) | {
             "crdt.maintenance.backup.BACKUP_CHUNK_KEYS": CHUNK_KEYS,
             "node.backup.sharded_restore.MAX_TRANSFER_SHARDS": 2,
         }

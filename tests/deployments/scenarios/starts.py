@@ -56,7 +56,7 @@ class StartOutage(Scenario):
         return replace(setup, seeds="dns")
 
     @staticmethod
-    def draw_thresholds(_random: Random) -> dict[str, int]:
+    def draw_thresholds(_variant: str, _random: Random) -> dict[str, int]:
         # Without `bootstrap`, not even the timeout of DATA-10 may end the wait.
         return {"gossip.lifecycle.announced_data.SOURCE_TIMEOUT_NS": 20 * SECOND}
 

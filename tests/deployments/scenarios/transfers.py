@@ -35,8 +35,8 @@ class InterruptedTransfer(BulkScenario):
     VARIANTS = list_variants(["shard source", "shard receiver"])
 
     @staticmethod
-    def draw_thresholds(random: Random) -> dict[str, object]:
-        return BulkScenario.draw_thresholds(random) | {
+    def draw_thresholds(variant: str, random: Random) -> dict[str, object]:
+        return BulkScenario.draw_thresholds(variant, random) | {
             "crdt.types.shard.MAX_SHARD_TRANSFER_BYTES": 4000,
             "gossip.sharding.transfers.MAX_TRANSFER_BYTES": 100,
             "gossip.sharding.reads.MAX_RESPONSE_BYTES": 1000,
