@@ -43,7 +43,8 @@ class OldLeafDecoder:
         version_byte = bytes([FORMAT])
         candidates = {key: record for key, record in records.items() if record[:1] == version_byte}
         # The version byte is also a valid msgpack integer, so each record decodes as two values.
-        bodies = unpack_all(candidates.values(), 2)[1::2]
+        # Release 0.9.0 could save thousands of gaps in each record, so unpack one at a time.
+        bodies = (unpack_all([record], 2)[1] for record in candidates.values())
         writes: dict[bytes, list[Any]] = {}
         extra_contexts: dict[bytes, CausalContext] = {}
         for key, body in zip(candidates, bodies, strict=True):

@@ -170,6 +170,17 @@ class ProgressTracker:
                 self._store.batches.relist_truncated()
                 return
 
+    def undelivered(self, members: list[Claim]) -> CausalContext:
+        """Return the updates that any of the running `members` may lack."""
+        context = self._store.context
+        missing = CausalContext()
+        for member in members:
+            progress = self.by_name.get(member.name)
+            if progress is None:
+                return context
+            missing.merge(context.without(progress.seen))
+        return missing
+
     def accepts_short_context(self, member: Claim) -> bool:
         """Return whether the running `member` can merge a push that has a short context."""
         store = self._store

@@ -1,0 +1,217 @@
+"""The gaps of a writer that was killed during a burst neither stall members nor cost much."""
+
+from itertools import islice
+from random import Random
+
+import pytest
+
+from coterie.crdt import CausalContext, LWWMap
+from coterie.crdt.core import codec, ranges
+from coterie.crdt.maintenance import backup
+from coterie.crdt.store import formats
+from coterie.crdt.store.formats import LEAF_RECORD, STORE, StoreSchema, decode_fragment
+from coterie.gossip.replication import fragments, pull_responses, push_sender
+from coterie.gossip.replication.push_receiver import has_earlier_updates
+from tests.crdt.cluster import new_store, range_sync
+from tests.crdt.disk import Disk, load_store
+from tests.gossip.virtual_network import VirtualNetwork, address_of
+
+KEYS = 1200
+
+
+def burst(store):
+    random = Random(1)
+    for number in range(3 * KEYS):
+        store.open("m", LWWMap)[str(random.randrange(KEYS))] = number
+
+
+def leave_gaps(survivor, writer_name="killed"):
+    """Merge a third of a burst as release 0.9.0 did, with an extra context for every key."""
+    writer = new_store(writer_name)
+    burst(writer)
+    unsent = iter(writer.take_unsent().items())
+    for _ in range(8):
+        keys = dict(islice(unsent, KEYS // 24))
+        survivor.join(writer.short_contexts.shorten(writer.fragment_of(keys)))
+    assert survivor.context.gap_count > 500
+    return writer
+
+
+def cluster_with_gaps():
+    net = VirtualNetwork()
+    seed = net.peer("n0", recovered={})
+    seed.map("old")["x"] = 1
+    net.run(5)
+    leave_gaps(seed.store)
+    joiner = net.peer("n1", join=[address_of("n0")], recovered={})
+    net.until(net.has_same_data, 10)
+    net.run(3)
+    return net, seed, joiner
+
+
+def decode_like_release_0_9(data, baseline):
+    return codec.decode(data, {STORE: StoreSchema}, baseline)[1]
+
+
+@pytest.fixture(params=["current", "0.9.0"])
+def low_limits(request, monkeypatch):
+    if request.param == "current":
+        monkeypatch.setattr(formats, "MAX_COPIED_SPANS", 4000)
+    else:
+        monkeypatch.setattr(codec, "MAX_EXTRA_CONTEXT_SPANS", 20_000)
+        monkeypatch.setattr(fragments, "LAST_PROTOCOL_COUNTING_EACH_KEY", 99)
+        monkeypatch.setattr(formats, "decode_fragment", decode_like_release_0_9)
+
+
+@pytest.mark.usefixtures("low_limits")
+def test_range_sync_and_full_push_stay_within_the_limits(monkeypatch):
+    net, seed, joiner = cluster_with_gaps()
+    assert joiner.store.range_merger.completed_syncs
+    monkeypatch.setattr(seed.store.short_contexts, "shorten", lambda _: None)
+    for key in list(seed.map("m")):
+        seed.map("m")[key] = "later"
+    net.until(net.has_same_data, 10)
+    assert "malformed" not in joiner.statistics().dropped
+
+
+@pytest.mark.usefixtures("low_limits")
+@pytest.mark.parametrize("min_overwrites", [1, 10**6], ids=["compacted", "log"])
+def test_pull_stays_within_the_limits(monkeypatch, min_overwrites):
+    monkeypatch.setattr(pull_responses, "MIN_OVERWRITES_FOR_COMPACTION", min_overwrites)
+    net = VirtualNetwork()
+    source, client = net.cluster(2)
+    leave_gaps(source.store)
+    net.until(net.has_same_data, 10)
+    assert "malformed" not in client.statistics().dropped
+
+
+def test_join_sends_the_gaps_only_a_few_times(monkeypatch):
+    monkeypatch.setattr(codec, "MAX_EXTRA_CONTEXT_SPANS", 2000)
+    _, seed, joiner = cluster_with_gaps()
+    assert joiner.statistics().bytes_received < 25 * len(seed.store.summary())
+
+
+@pytest.mark.slow
+def test_range_sync_of_a_full_member_does_not_send_the_gaps_for_each_range():
+    net, seed, joiner = cluster_with_gaps()
+    seed.map("m").update({str(number): 0 for number in range(10 * KEYS)})
+    net.until(net.has_same_data, 10)
+    for number in range(3):
+        leave_gaps(seed.store, f"killed {number}")
+    before = joiner.statistics().bytes_received
+    joiner.store.range_merger.begin()
+    net.until(lambda: joiner.store.range_merger.progress is None and net.has_same_data(), 10)
+    assert joiner.statistics().bytes_received - before < 70 * len(seed.store.summary())
+
+
+def test_later_writes_neither_walk_nor_send_the_gaps(monkeypatch):
+    net, seed, joiner = cluster_with_gaps()
+    seed.store.batches.learn([("killed", 3 * KEYS, 3 * KEYS)])
+    monkeypatch.setattr(seed.store.batches, "mark_stable", lambda *_: None)
+    subtract = ranges._subtract
+
+    def subtract_short_list(included, excluded):
+        assert min(len(included), len(excluded)) < ranges.MIN_SHARED_RANGES
+        return subtract(included, excluded)
+
+    monkeypatch.setattr(ranges, "_subtract", subtract_short_list)
+    before = joiner.statistics().bytes_received
+    for number in range(20):
+        seed.map("old")["x"] = number
+        net.until(net.has_same_data, 1)
+    assert joiner.statistics().bytes_received - before < 20 * 500
+
+
+def test_pushes_in_order_leave_no_extra_contexts(monkeypatch):
+    monkeypatch.setattr(push_sender, "MAX_SLICE_DATAGRAMS", 1)
+    net = VirtualNetwork()
+    writer, reader = net.cluster(2)
+    burst(writer.store)
+    while len(reader.map("m")) < KEYS // 3:
+        net.step()
+    assert reader.store.context.has_many_gaps
+    assert not reader.store.extra_contexts
+
+
+def test_push_after_a_lost_push_of_its_key_needs_an_extra_context():
+    writer = new_store("w")
+    writer.open("m", LWWMap)["x"] = "lost"
+    writer.take_unsent()
+    for key in "xyx":
+        writer.open("m", LWWMap)[key] = "new"
+    push = writer.fragment_of(dict(islice(writer.take_unsent().items(), 1)))
+    assert not has_earlier_updates(CausalContext(), push, "w")
+    assert has_earlier_updates(CausalContext([("w", 1, 1)]), push, "w")
+
+
+def test_missing_updates_can_still_arrive():
+    survivor = new_store("survivor")
+    writer = leave_gaps(survivor)
+    joiner = new_store("joiner")
+    range_sync(survivor, joiner)
+    range_sync(writer, joiner)
+    assert joiner.open("m", LWWMap).value == writer.open("m", LWWMap).value
+
+
+def sync_and_save(source, *, postpones):
+    """Return the disk of a new store that has committed before and after its last range."""
+    joiner = new_store("joiner")
+    disk = Disk()
+    joiner.range_merger.begin()
+    keys = dict.fromkeys(source.entries, ())
+    [(_, data)] = source.encode_messages(keys, 2**30, for_range_sync=True)
+    joiner.range_merger.join_range((b"", b"\xff"), decode_fragment(data))
+    if not postpones:
+        joiner.queues.unsaved.update(joiner.queues.postponed)
+        joiner.queues.postponed = {}
+    disk.save(joiner)
+    joiner.range_merger.join_range((b"\xff", None), decode_fragment(source.summary()))
+    disk.save(joiner)
+    return disk
+
+
+def longest_leaf_record(records):
+    return max(len(value) for key, value in records if key.startswith(LEAF_RECORD))
+
+
+@pytest.fixture
+def twice_killed():
+    source = new_store("source")
+    leave_gaps(source, "first")
+    other = new_store("second")
+    for number in range(400):
+        other.open("other", LWWMap)[str(number % 2)] = number
+    source.join(other.fragment_of(dict(islice(other.take_unsent().items(), 1))))
+    source.open("plain", LWWMap)["x"] = 1
+    return source
+
+
+def test_range_sync_does_not_save_the_gaps_with_each_key(twice_killed):
+    disk = sync_and_save(twice_killed, postpones=True)
+    assert max(map(longest_leaf_record, disk.transactions)) < 100
+    crashed = load_store(disk.read(1), "crashed")
+    range_sync(twice_killed, crashed)
+    assert crashed.digest() == load_store(disk.read(2), "next").digest() == twice_killed.digest()
+
+
+def test_records_that_repeat_the_gaps_shrink_at_the_next_start(twice_killed):
+    disk = sync_and_save(twice_killed, postpones=False)
+    assert longest_leaf_record(disk.read(2).items()) > 500
+    disk.save(load_store(disk.read(2), "next"))
+    assert longest_leaf_record(disk.read(3).items()) < 100
+    store = load_store(disk.read(3), "last")
+    assert store.entries == twice_killed.entries
+    assert all(store.context_of(key) == twice_killed.context_of(key) for key in store.entries)
+
+
+def test_backup_is_exempt_from_the_limits_of_messages(monkeypatch, twice_killed):
+    monkeypatch.setattr(codec, "MAX_EXTRA_CONTEXT_SPANS", 1)
+    monkeypatch.setattr(formats, "MAX_COPIED_SPANS", 1)
+    snapshot = backup.Backup(twice_killed)
+    while snapshot.advance():
+        pass
+    store = new_store("restored")
+    store.range_merger.begin()
+    for key_range, fragment in backup.ranges(snapshot.chunks()):
+        store.range_merger.join_range(key_range, fragment)
+    assert store.digest() == twice_killed.digest()
