@@ -161,3 +161,41 @@ async def test_throttled_readers_let_other_tasks_run():
             steps.append(read - before)
     # This task may observe two scheduler rounds as a single round.
     assert max(steps) <= 2 * 16
+
+
+def deliver(writer, store, keys):
+    for _, message in writer.encode_messages(dict(keys), 2**20):
+        store.join(store.decode(message))
+
+
+def leave_gaps(store):
+    """Deliver every other update of a new writer, and return the writer and its lost updates."""
+    writer = Store("killed", HybridClock())
+    for number in range(4000):
+        writer.open("bulk", LWWMap)[str(number)] = number
+    updates = list(writer.take_unsent().items())
+    deliver(writer, store, updates[1::2])
+    return writer, updates[::2]
+
+
+def test_position_with_many_gaps_fits_in_an_http_header(store):
+    leave_gaps(store)
+    watcher = watch(store)
+    read(watcher)
+    position = watcher.position
+    assert len(position) < 200
+    store.open("m", LWWMap)["c"] = 3
+    (change,) = read(watch(store, since=position))
+    assert isinstance(change, EntryPut)
+    assert change.key == "c"
+
+
+def test_resumed_watch_does_not_miss_an_update_that_fills_one_of_many_gaps(store):
+    writer, lost = leave_gaps(store)
+    watcher = watch(store)
+    read(watcher)
+    position = watcher.position
+    deliver(writer, store, [lost[5]])
+    (snapshot,) = read(watch(store, since=position))
+    assert isinstance(snapshot, Snapshot)
+    assert snapshot.values["bulk"]["10"] == 10
