@@ -21,7 +21,7 @@ from typing import Any, Self, TypeGuard, cast
 
 from coterie._compat.old_names import with_old_names
 from coterie.crdt.core.clock import HybridClock
-from coterie.crdt.core.codec import decode, encode, encode_write
+from coterie.crdt.core.codec import decode, encode, encode_write, max_keys_ahead
 from coterie.crdt.core.context import CausalContext
 from coterie.crdt.core.copies import ClockReference, name_for_copy
 from coterie.crdt.core.errors import CrdtError
@@ -30,11 +30,14 @@ from coterie.crdt.core.fragment import (
     STAMP,
     Entry,
     Fragment,
+    KeyContext,
     LocalUpdate,
     NewWrite,
     Payload,
+    covered_dots,
     dots,
     join_fragments,
+    union,
 )
 from coterie.crdt.core.kernel import Kernel
 from coterie.crdt.core.keys import after_prefix
@@ -481,6 +484,23 @@ def stamps(fragment: Fragment) -> list[int]:
     return [write[STAMP] for entry in fragment.entries.values() for write in entry]
 
 
+def _with_fewer_gaps(fragment: Fragment) -> Fragment:
+    """Return an equivalent fragment in which only its own key names a dot that follows a gap.
+
+    Joining every other delta of a replica leaves a gap in `known` for each key, and an extra
+    context at each key. The decoder limits the product of these two numbers.
+    """
+    covered = CausalContext(
+        sorted(span for _, spans in fragment.covered_by_key() for span in spans)
+    )
+    known = union(fragment.known.before_gaps(), fragment.known.without(covered))
+    key_contexts = {}
+    for key, entry, key_context in fragment.leaves():
+        own = CausalContext(covered_dots(entry, key_context)).without(known)
+        key_contexts[key] = KeyContext(key_context.covered, union(key_context.beyond, own))
+    return fragment._replace(known=known, key_contexts=key_contexts)
+
+
 @with_old_names
 class Delta:
     """A small state that carries one or more updates.
@@ -555,7 +575,11 @@ class Delta:
             _, _, base, replaced = update
             if not replaced or base.has_seen(replaced):
                 return encode_write(self.kind, self._key, update)
-        return encode(self.kind, self.fragment())
+        fragment = self.fragment()
+        keys_ahead = sum(1 for _, beyond in fragment.key_contexts.values() if beyond)
+        if keys_ahead > max_keys_ahead(fragment.known):
+            fragment = _with_fewer_gaps(fragment)
+        return encode(self.kind, fragment)
 
     @staticmethod
     def from_bytes(data: bytes) -> Delta:

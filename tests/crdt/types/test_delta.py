@@ -110,3 +110,23 @@ def test_delta_has_a_repr_and_is_unhashable() -> None:
     assert delta != delta.to_bytes()
     with pytest.raises(TypeError):
         hash(delta)
+
+
+def test_join_of_many_scattered_deltas_can_be_deserialized(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coterie.crdt.core.codec.MAX_EXTRA_CONTEXT_SPANS", 1000)
+    writer = LWWMap("a")
+    overwritten = writer.put("key 0", "old")
+    parts = []
+    for number in range(50):
+        writer.put("other", number)
+        parts += writer.put(f"key {number}", number).parts
+    joined = Delta(LWWMap.KIND, tuple(parts))
+    received = Delta.from_bytes(joined.to_bytes())
+    assert received == joined
+    reader = LWWMap("b")
+    reader.merge(received)
+    reader.merge(overwritten)
+    expected = LWWMap("c")
+    expected.merge(overwritten)
+    expected.merge(joined)
+    assert reader.to_bytes() == expected.to_bytes()
