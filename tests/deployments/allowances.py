@@ -31,7 +31,8 @@ P11. After an outage in the scenario `batches`, at most three batches are writte
     COORD-27).
 P12. After a fault inside bulk work, the cluster recovers before the restart, the new member, the
     backup and the erasure. An application cancels its own sharded writes before it leaves. In the
-    scenario `bursts`, no pull is compacted between the burst and the fault.
+    scenario `bursts`, no pull is compacted between the burst and the fault, and the links of a
+    replicated burst have no random loss.
 
 Allowances:
 

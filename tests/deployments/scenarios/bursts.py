@@ -51,8 +51,11 @@ class InterruptedBurst(BulkScenario):
 
     @staticmethod
     def adjust_setup(setup: Setup, variant: str, random: Random) -> Setup:
+        setup = BulkScenario.adjust_setup(setup, variant, random)
+        # After a lost datagram, the stream could deliver all the later pushes in one step (P12).
+        loss = setup.loss if setup.uses_shards else 0
         # A burst has more deletes than the lowered horizon allows during an absence (P10).
-        return replace(BulkScenario.adjust_setup(setup, variant, random), lowers_horizon=False)
+        return replace(setup, loss=loss, lowers_horizon=False)
 
     @staticmethod
     def draw_thresholds(variant: str, random: Random) -> dict[str, object]:
