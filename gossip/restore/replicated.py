@@ -182,7 +182,7 @@ class StoreRestore:
             self.imports,
             is_takeover=self._options.take_rights,
         )
-        without_gaps = CausalContext(self.saved_context.beyond(self.gaps))
+        without_gaps = self.saved_context.without(self.gaps)
         self._join = BackupJoin(
             known=without_gaps,
             # The node keeps running between slices, so the join must read the current context.

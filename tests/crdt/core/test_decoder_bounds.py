@@ -178,3 +178,15 @@ def test_deeply_nested_path_is_handled_in_bounded_memory() -> None:
         assert len(value) == 1
         assert "ORMap" in repr(value)
         assert peak_memory(lambda value=value: len(value.fork("z"))) < BYTES_PER_BYTE * len(path)  # type: ignore[misc]
+
+
+@pytest.mark.parametrize("counter", [1, 2])
+def test_message_that_would_copy_many_replicas_for_each_key_is_rejected(counter: int) -> None:
+    section = encode_component(encode_key("s")) + bytes([ORSet.KIND])
+    known = [number for at in range(1024) for number in (at, counter, 0)]
+    marks = [[section + KEYS[at], [], [0, 10 + at, 0]] for at in range(1025)]
+    names = list(map(str, range(1024)))
+    # Release 0.9.0 accepts exactly this many keys.
+    decode_fragment(body(STORE, known, [], [], [], [], marks[:1024], names=names))
+    with pytest.raises(CrdtError, match="too many extra contexts"):
+        decode_fragment(body(STORE, known, [], [], [], [], marks, names=names))

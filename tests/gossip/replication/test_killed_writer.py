@@ -94,14 +94,13 @@ def test_join_sends_the_gaps_only_a_few_times(monkeypatch):
 @pytest.mark.slow
 def test_range_sync_of_a_full_member_does_not_send_the_gaps_for_each_range():
     net, seed, joiner = cluster_with_gaps()
-    seed.map("m").update({str(number): 0 for number in range(10 * KEYS)})
+    seed.map("large").update({str(number): 0 for number in range(KEYS)})
     net.until(net.has_same_data, 10)
-    for number in range(3):
-        leave_gaps(seed.store, f"killed {number}")
+    leave_gaps(seed.store, "second")
     before = joiner.statistics().bytes_received
     joiner.store.range_merger.begin()
     net.until(lambda: joiner.store.range_merger.progress is None and net.has_same_data(), 10)
-    assert joiner.statistics().bytes_received - before < 70 * len(seed.store.summary())
+    assert joiner.statistics().bytes_received - before < 12 * len(seed.store.summary())
 
 
 def test_later_writes_neither_walk_nor_send_the_gaps(monkeypatch):
@@ -215,3 +214,10 @@ def test_backup_is_exempt_from_the_limits_of_messages(monkeypatch, twice_killed)
     for key_range, fragment in backup.ranges(snapshot.chunks()):
         store.range_merger.join_range(key_range, fragment)
     assert store.digest() == twice_killed.digest()
+
+
+def test_message_may_exceed_the_size_of_a_batch_if_the_context_is_long(monkeypatch, twice_killed):
+    monkeypatch.setattr("coterie.crdt.store.message_builder.MAX_MESSAGE_BYTES", 100)
+    keys = dict.fromkeys(twice_killed.entries, ())
+    [(included, _)] = twice_killed.encode_messages(keys, 2**20, for_range_sync=True)
+    assert included == list(keys)
