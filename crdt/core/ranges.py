@@ -126,6 +126,10 @@ def subtract(ranges: Ranges, excluded: Ranges) -> Ranges:
 
 def _subtract(ranges: Ranges, excluded: Ranges) -> Ranges:
     """Compute `subtract`. If one list is much longer, most of that list is skipped or sliced."""
+    # An extra context usually fills the first gaps of a store's context, and has the same others.
+    shorter = min(len(ranges), len(excluded))
+    if ranges[-shorter:] == excluded[-shorter:]:
+        return ranges[:-shorter]
     result: Ranges = []
     index = 0
     excluded_index = 0
