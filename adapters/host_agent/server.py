@@ -23,6 +23,7 @@ from functools import partial
 from threading import Event
 from typing import Any, Protocol
 
+from coterie.adapters.abandoned_calls import run_abandonable
 from coterie.adapters.host_agent.acceptor import CHECK_INTERVAL_SECONDS, Acceptor, Connection
 from coterie.adapters.host_agent.commit_queue import CommitQueue
 from coterie.adapters.host_agent.launch import Launch
@@ -318,7 +319,8 @@ class Server:
         else:
             if not isinstance(request, Launch) and is_long(*request):
                 self._long_calls.add(connection)
-            response = _response(self._apply, [request], self._warnings.take)
+            apply = partial(run_abandonable, connection.is_abandoned, self._apply)
+            response = _response(apply, [request], self._warnings.take)
             self._long_calls.discard(connection)
             connection.respond(response)
 

@@ -12,6 +12,7 @@ from functools import lru_cache, partial
 from itertools import islice
 from typing import Any
 
+from coterie.adapters.abandoned_calls import is_abandoned
 from coterie.adapters.operations.mirror import Mirror
 from coterie.adapters.shared_node import SharedNode, find_entry, replicated_writes, started_node
 from coterie.crdt import LWWMap
@@ -93,7 +94,7 @@ def save(name: str, key: str, data: str | bytes, ttl: float, must_exist: bool | 
         current = _look_up(node, name, key)
         is_deleted = current is False
         exists = current is not None
-        if is_deleted or (must_exist is not None and exists != must_exist):
+        if is_deleted or is_abandoned() or (must_exist is not None and exists != must_exist):
             return False
         sessions.put(key, data, ttl=clamp_ttl(ttl))
         _publish(name, key, data)
@@ -117,6 +118,8 @@ def delete(name: str, key: str, lifetime: float) -> None:
     exists = key in node.map(name) or find(name, key) is not None
 
     def write() -> None:
+        if is_abandoned():
+            return
         if exists:
             remaining = ReplicatedCache(node, name).ttl(key) or 0
             ttl = clamp_ttl(MAX_PARTITION_SECONDS + max(lifetime, remaining))
