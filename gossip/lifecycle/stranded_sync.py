@@ -24,11 +24,11 @@ class StrandedSync:
         self._store = store
         self._replication = replication
         self._partial_sync: int | None = None
-        """The store's `completed_syncs` after the latest sync that ended with part of its data."""
+        """The store's `completed_syncs` when this member last had only part of a merge."""
 
     @property
     def has_partial_data(self) -> bool:
-        """Whether the latest merge ended with part of its data, and this member is still alone."""
+        """Whether the latest merge stopped with part of its data, and this member is alone."""
         is_latest = self._partial_sync == self._store.range_merger.completed_syncs
         return is_latest and not self._shared.membership.full_others()
 
@@ -39,11 +39,18 @@ class StrandedSync:
         if self._replication.range_sync_client.is_syncing or not shared.readiness.ready:
             return
         # Ending the sync early would be safe, but would leave needless gaps in the causal context.
-        if shared.membership.others() or stability.is_waiting(now):
+        if shared.membership.others():
+            return
+        if stability.is_waiting(now):
+            # The absent members may never return, and they lack the rest of a backup anyway.
+            if self._store.extra_contexts and not self.has_partial_data:
+                self._report(now)
             return
         self._store.abort_open_batch()
-        merger = self._store.range_merger
-        if merger.finish_without_peer():
-            self._partial_sync = merger.completed_syncs
-            shared.warnings.warn("data partial", now)
+        if self._store.range_merger.finish_without_peer():
+            self._report(now)
         stability.schedule_truncation(now)
+
+    def _report(self, now: int) -> None:
+        self._partial_sync = self._store.range_merger.completed_syncs
+        self._shared.warnings.warn("data partial", now)

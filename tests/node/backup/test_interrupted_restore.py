@@ -263,3 +263,16 @@ async def test_running_merge_undoes_no_complete_erasure(tmp_path, eraser, name):
             assert (await cluster[eraser].erase(name, timeout=60)).complete
         await cluster.converged(timeout=60)
         assert name not in cluster["n0"].names()
+
+
+@simulated
+async def test_partial_data_is_reported_while_the_only_peer_is_failed(tmp_path, caplog):
+    await back_up(tmp_path / "backup")
+    async with SimulatedCluster(2, seed=2) as cluster:
+        await settle(cluster)
+        cluster.crash("n1")
+        await stop_during_restore(cluster, tmp_path / "backup", COUNT, is_killed=True)
+        await cluster.until(lambda: has_partial_data(cluster["n0"]), timeout=100)
+        assert "repeat the restore" in caplog.text
+        await cluster["n0"].restore(tmp_path / "backup")
+        assert not has_partial_data(cluster["n0"])
