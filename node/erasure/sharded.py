@@ -25,6 +25,7 @@ from coterie.crdt.core.clock import MAX_TIMESTAMP
 from coterie.gossip import Peer
 from coterie.gossip.roster import Process, Roster
 from coterie.gossip.sharding.erasure import Selection
+from coterie.node.configuration.durations import NS
 from coterie.node.erasure.sharded_pass import (
     POLL_INTERVAL_SECONDS,
     SHARDED_ERASURE_TOPIC,
@@ -204,6 +205,8 @@ class ShardedErasure:
         While a map is unnamed, the passes continue for a short time, because its name may arrive.
         """
         deadline = trio.current_time() + timeout
+        if delay := self._active_peer().shard_coordinator.erasure_delay(self._calls.now()):
+            await trio.sleep(max(0, min(delay / NS, timeout / 2)))
         names_due_at = trio.current_time() + min(NAME_REPLICATION_SECONDS, timeout / 2)
         name, key, is_prefix = self._target
         # The latest timestamp to erase. The first pass erases all writes, and determines it.

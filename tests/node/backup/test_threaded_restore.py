@@ -1,10 +1,12 @@
-"""The caller of a threaded node continues only after its cancelled restore has ended."""
+"""The cancelled restore or backup of a threaded node cannot surprise later code."""
 
 import asyncio
+import threading
 
 import pytest
 
 from coterie.node import AsyncioNode, BlockingNode
+from coterie.node.storage import atomic_file
 from coterie.node.threaded import blocking
 from tests.node.trio_nodes import config
 from tests.waiting import until
@@ -43,9 +45,35 @@ def test_cancelled_asyncio_restore_returns_after_its_merge(backup):
             task = asyncio.create_task(node.restore(backup))
             await asyncio.sleep(0)
             until(lambda: len(node.map("prices")))
-            task.cancel()
+            # The cancel scopes of AnyIO also cancel a task repeatedly.
+            while task.cancel():  # noqa: ASYNC110
+                await asyncio.sleep(0.001)
             with pytest.raises(asyncio.CancelledError):
                 await task
             assert len(node.map("prices")) == COUNT
+
+    asyncio.run(main())
+
+
+def test_cancelled_backup_does_not_replace_a_later_backup(tmp_path, monkeypatch):
+    path = tmp_path / "backup"
+    syncing, resumed = threading.Event(), threading.Event()
+
+    def stall_once(_descriptor):
+        if not syncing.is_set():
+            syncing.set()
+            resumed.wait(30)
+
+    async def main():
+        async with AsyncioNode(config("a")) as node:
+            monkeypatch.setattr(atomic_file, "sync_file", stall_once)
+            task = asyncio.create_task(node.backup(path))
+            await asyncio.to_thread(until, syncing.is_set)
+            task.cancel()
+            node.map("prices")["new"] = 1
+            await node.backup(path)
+            later = path.read_bytes()
+            resumed.set()
+        assert path.read_bytes() == later
 
     asyncio.run(main())

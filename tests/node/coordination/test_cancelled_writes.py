@@ -19,6 +19,40 @@ from tests.node.simulated_shards import fill, simulated
 from tests.node.threaded_nodes import config
 
 
+async def abandon_retry(caller, timeout, operation):
+    """Abandon a write during its retry, and return a function that delivers the retry."""
+    runtime = caller._runtime
+    requests = runtime.peer.shard_coordinator._writer._requests
+    attempts = []
+
+    def reject_then_delay(name, request, parse, deadline, on_response, now):
+        assert request[0] == RequestType.PUT
+        attempts.append((name, request, parse, deadline + 10 * SECOND, lambda *_: None))
+        if len(attempts) == 1:
+            latest = runtime.peer.store.clock.current_time() + SECOND
+            on_response(writes.Rejected(False, latest, False), now)
+        return 0
+
+    requests.send = reject_then_delay
+    with trio.move_on_after(0.1), suppress(CopiesUnreachable):
+        await caller.sharded("m").write("key", 100, None, timeout, operation)
+    del requests.send
+    return lambda: runtime.shard_calls.run(lambda now: requests.send(*attempts[1], now))
+
+
+@simulated
+async def test_delayed_retry_does_not_undo_an_erasure():
+    async with SimulatedCluster(nodes=3) as cluster:
+        await fill(cluster, {"key": 0})
+        holders = cluster["n0"].sharded("m").holders("key")
+        [caller] = [cluster[name] for name in cluster.names if name not in holders]
+        deliver = await abandon_retry(caller, 5, Operation.PUT)
+        assert (await caller.erase("m", "key")).complete
+        deliver()
+        await trio.sleep(2)
+        assert await caller.sharded("m").get("key") is None
+
+
 @pytest.mark.parametrize("next_value", [7, None], ids=["put", "delete"])
 @pytest.mark.parametrize("operation", [Operation.PUT, Operation.ADD, Operation.INCREMENT])
 @pytest.mark.parametrize("timeout", [0.05, 5], ids=["timed out", "cancelled"])
@@ -31,23 +65,9 @@ async def test_delayed_retry_does_not_replace_the_next_write(timeout, operation,
         [caller] = [cluster[name] for name in cluster.names if name not in holders]
         entries = caller.sharded("m")
         runtime = caller._runtime
-        requests = runtime.peer.shard_coordinator._writer._requests
-        attempts = []
-
-        def reject_then_delay(name, request, parse, deadline, on_response, now):
-            assert request[0] == RequestType.PUT
-            attempts.append((name, request, parse, deadline + SECOND, lambda *_: None))
-            if len(attempts) == 1:
-                latest = runtime.peer.store.clock.current_time() + SECOND
-                on_response(writes.Rejected(False, latest, False), now)
-            return 0
-
-        requests.send = reject_then_delay
-        with trio.move_on_after(0.1), suppress(CopiesUnreachable):
-            await entries.write("key", 100, None, timeout, operation)
-        del requests.send
+        deliver = await abandon_retry(caller, timeout, operation)
         await (entries.delete("key") if next_value is None else entries.put("key", next_value))
-        runtime.shard_calls.run(lambda now: requests.send(*attempts[1], now))
+        deliver()
         await trio.sleep(2)
         assert await entries.get("key") == next_value
         assert not runtime.peer.shard_coordinator._writer._min_stamps
