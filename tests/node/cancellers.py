@@ -14,6 +14,7 @@ import trio
 
 from coterie import AsyncioNode, BlockingNode, Node
 from coterie.node.threaded.thread import NodeThread
+from coterie.node.threaded.tracked_call import TrackedCall
 from tests.node.every_call import error_of
 from tests.waiting import until
 
@@ -59,6 +60,17 @@ class Breakpoint:
                 self._resume.set()
             return call(*args, **kwargs)
 
+        def resume_if_running(tracked):
+            # The caller of a cancelled restore waits until the restore has ended.
+            if is_running := vars(tracked)["is_running"]:
+                self._resume.set()
+            return is_running
+
+        def set_running(tracked, value):
+            vars(tracked)["is_running"] = value
+
+        is_running = property(resume_if_running, set_running)
+        self._patch.setattr(TrackedCall, "is_running", is_running, raising=False)
         self._patch.setattr(NodeThread, "call", resume_and_call)
         _breakpoints.append(self)
         return self
