@@ -27,9 +27,9 @@ class OperatorWarnings:
         self._last_warned_at: OrderedDict[tuple[str, str, str], int] = OrderedDict()
         self._malformed: dict[str, int] = {}
         """The calls of `on_malformed` for each of the latest `MAX_WARNINGS` senders."""
-        outbox.transport.on_oversized = self._on_oversized
 
-    def _on_oversized(self, member: Claim, now: int) -> None:
+    def on_oversized(self, member: Claim, now: int) -> None:
+        """Warn that a frame for `member` is too large to send."""
         self.warn("too large", now, member.address, member.name)
 
     def on_malformed(self, origin: Origin, now: int) -> None:
