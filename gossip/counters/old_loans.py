@@ -1,4 +1,4 @@
-"""Settles the loans of release 0.8.0, in stored data and during a rolling upgrade.
+"""Settles the loans that release 0.8.0 has left in stored data.
 
 That release transfers a leaver's rights in every counter, and notes in the rows to which data
 directory they belong. For each holder and owner, a row has the total that it has promised, and the
@@ -8,29 +8,19 @@ Suppose that the row B has 50 rights, of which 30 belong to the directory D. Its
 the 30 to the new row "B+@D", and records that row as a loan of D. It then returns like any other.
 The holder settles a counter before it spends from it. After a crash, its next process therefore
 writes the same totals, and no right is moved twice.
-
-An heir of 0.8.0 follows the records of heirs, but ignores the wills. It takes the rights into its
-own row, and returns them by itself if a record names their owner and the owner confirms.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from functools import partial
 from itertools import islice
 
 from coterie.crdt import BoundedCounter, Store
-from coterie.crdt.core.expiry import MAX_TTL_SECONDS
 from coterie.crdt.types.bounded_counter import read_old_loans
 from coterie.gossip.counters.heirs import Heirs, Will
-from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
-from coterie.gossip.rpc import Responder, Rpc
-from coterie.gossip.timing import MILLISECOND, SECOND
-from coterie.gossip.wire.rpc_kinds import RpcKind
-
-LAST_PROTOCOL_WITH_LOANS = 8
+from coterie.gossip.timing import MILLISECOND
 
 OWNER_SUFFIX = " owner"
 """Follows a replica in the key of the record that names the replica's data directory."""
@@ -43,24 +33,15 @@ POLL_INTERVAL_NS = 10 * MILLISECOND
 
 
 class OldLoans:
-    """Converts the old loans that this process holds, and cooperates with heirs of 0.8.0.
+    """Converts the old loans that this process holds."""
 
-    Args:
-        claimant: Returns this member's data directory once it may claim loans, and otherwise "".
-    """
-
-    def __init__(
-        self, shared: PeerContext, store: Store, heirs: Heirs, rpc: Rpc, claimant: Callable[[], str]
-    ) -> None:
+    def __init__(self, shared: PeerContext, store: Store, heirs: Heirs) -> None:
         self._timers = shared.timers.scope(OldLoans)
         self._work = shared.work
-        self._record_ttl = min(shared.timing.horizon / SECOND, MAX_TTL_SECONDS)
         self._store = store
         self._heirs = heirs
-        self._claimant = claimant
         self._held_elsewhere: dict[bytes, None] = {}
         """The prefixes of the counters in which other processes hold old loans."""
-        rpc.handlers[RpcKind.RIGHTS_RETURN] = self._on_return_offer
 
     def on_custody_changed(self) -> None:
         self._store.queues.old_loans.update(self._held_elsewhere)
@@ -114,37 +95,6 @@ class OldLoans:
         if is_open:
             self._held_elsewhere[prefix] = None
         del store.queues.old_loans[prefix]
-
-    # Heirs of release 0.8.0.
-
-    def name_owners(self, heir: Claim, home: str) -> None:
-        """Tell an old `heir` which rows this process holds, and to whom their rights return."""
-        if heir.newest > LAST_PROTOCOL_WITH_LOANS:
-            return
-        heirs = self._heirs
-        me = self._store.replica
-        rows = {me: 0}
-        for counter in self._store.values_of_type(BoundedCounter):
-            if counter is not None:
-                rows.update(counter._estates().held_by(me))
-        for row in filter(self._is_held, rows):
-            name = row
-            while name != me and name not in heirs.loans:
-                if not heirs.heir_of(name):
-                    heirs.name_heir(name, name.rpartition("+")[0])
-                name = heirs.heir_of(name)
-            if owner := home if name == me else heirs.loans[name].home:
-                heirs.map.put_essential(row + OWNER_SUFFIX, [owner], self._record_ttl)
-
-    def _on_return_offer(
-        self, caller: Claim, body: bytes, deadline: int, respond: Responder, now: int
-    ) -> None:
-        """Respond with the ID of this member's directory, as soon as it may receive its rights."""
-        if self._claimant() or now >= deadline:
-            respond(self._claimant().encode(), now)
-        else:
-            retry = partial(self._on_return_offer, caller, body, deadline, respond)
-            self._timers.set(("offer", caller.name), now + POLL_INTERVAL_NS, retry)
 
 
 def keep_promises(counter: BoundedCounter, is_held: Callable[[str], bool]) -> bool:

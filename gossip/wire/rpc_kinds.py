@@ -29,7 +29,5 @@ class RpcKind(IntEnum):
     """Asks the arbiter of a cache key to increment an entry."""
     QUOTA_RESERVATION = 12
     """Asks a member to agree that the caller resumes the saved quotas of an exact rate limit."""
-    RIGHTS_RETURN = 13
-    """Sent only by release 0.8.0, before it returns rights (`gossip/counters/old_loans.py`)."""
     CLOSED_PORT = 14
     """Tells a member on the same host that a port of a join address is closed."""
