@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from coterie.gossip import Peer
 from coterie.gossip.diagnostics.operator_warnings import MAX_WARNINGS, REPEAT_INTERVAL_NS
 from coterie.node.configuration.durations import NS
+from coterie.node.errors import UNEXPECTED_NAME_REMEDY
 from coterie.node.logs.events import log_event
 
 log = logging.getLogger("coterie")
@@ -24,27 +25,42 @@ class QuotaWarnings:
         """Log a warning if this member has no quota at all in the current window."""
         quotas = peer.components.quotas
         index = peer.store.clock.wall() // window_ns
-        if not quotas.is_refused((window_ns, index)):
+        name_reason = unexpected_name_reason(peer)
+        if not name_reason and not quotas.is_refused((window_ns, index)):
             return
         if now >= self._repeat_at:
             self._logged.clear()
             self._repeat_at = now + REPEAT_INTERVAL_NS
-        reason = _reason(peer, index * window_ns)
+        reason = name_reason or _reason(peer, index * window_ns)
         key = (limiter, window_ns, reason)
         if key in self._logged or len(self._logged) >= MAX_WARNINGS:
             return
         self._logged.add(key)
         last_index = max(index, quotas.embargo_end() // window_ns)
-        until = datetime.fromtimestamp((last_index + 1) * window_ns / NS, UTC)
+        until = datetime.fromtimestamp((last_index + 1) * window_ns / NS, UTC).isoformat()
+        if name_reason:
+            outlook = f"and in every later window; try: {UNEXPECTED_NAME_REMEDY}"
+        else:
+            outlook = (
+                "or longer if a majority of `expected` is not running three seconds before that"
+            )
         log.warning(
             "the exact limiter %r has no quota at this member, and rejects every hit for which it"
-            " cannot borrow quota: %s; this applies until %s, or longer if a majority of"
-            " `expected` is not running three seconds before that",
+            " cannot borrow quota: %s; this applies until %s, %s",
             limiter,
             reason,
-            until.isoformat(),
-            extra=log_event("limiter.no_quota", "limiter", "reason", "until"),
+            until,
+            outlook,
+            extra=log_event("limiter.no_quota", limiter=limiter, reason=reason, until=until),
         )
+
+
+def unexpected_name_reason(peer: Peer) -> str:
+    """Return an explanation if `expected` lists names but not this full member's, or else ""."""
+    names = peer.components.quotas.names
+    if not names or peer.name in names or peer.components.membership.me.is_observer:
+        return ""
+    return f"this member's name {peer.name!r} is not in `expected`, so it has no vote"
 
 
 def _reason(peer: Peer, window_begin: int) -> str:

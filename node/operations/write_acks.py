@@ -18,7 +18,8 @@ from coterie.gossip import Peer
 from coterie.gossip.member import MAX_MEMBERS
 from coterie.gossip.roster import AckCount, Acks
 from coterie.node.context import POLL_SECONDS
-from coterie.node.errors import CallTimeout, SyncTimeout
+from coterie.node.coordination.quota_warnings import unexpected_name_reason
+from coterie.node.errors import UNEXPECTED_NAME_REMEDY, CallTimeout, SyncTimeout
 from coterie.node.runtime import Runtime
 
 SPARES_GROWTH = 4
@@ -57,7 +58,10 @@ async def wait_until_replicated(runtime: Runtime, acks: Acks, timeout: float) ->
         # The last acknowledgment may have arrived together with the timeout.
         if uncommitted or not count.is_enough:
             missing = peer.roster.unacknowledged(acks, acked)
-            raise SyncTimeout(count.received, count.required, missing)
+            lacks_majority = acks == "majority" and not count.is_enough
+            why = unexpected_name_reason(peer) if lacks_majority else ""
+            remedy = UNEXPECTED_NAME_REMEDY if why else ""
+            raise SyncTimeout(count.received, count.required, missing, why=why, remedy=remedy)
     await trio.lowlevel.checkpoint()
 
 

@@ -3,6 +3,7 @@
 import os
 import shutil
 import signal
+import socket
 import sys
 import sysconfig
 from concurrent.futures import ThreadPoolExecutor
@@ -38,6 +39,14 @@ def test_gunicorn_restarts_the_agent_and_keeps_it_through_a_reload(host, options
     key, agent = count_after_kill(host, server)
     server.reload()
     assert (server(f"user({key!r})"), host.agent) == ("ann", agent)
+
+
+def test_exact_limit_has_quota_after_a_reload(host):
+    server = host.start_gunicorn(expected=[socket.gethostname()])
+    hit = "limits('coterie+exact').incr('LIMITER/{}/5/1/second', 1)"
+    until(lambda: server(hit.format("ann")) <= 5, 30)
+    server.reload()
+    assert server(hit.format("bob")) <= 5
 
 
 @pytest.mark.needs("uwsgi_python3")
