@@ -20,6 +20,8 @@ from coterie.crdt import CrdtError, HybridClock, LWWMap, ORMap, Store
 from coterie.node import CounterChanged, EntryPut, NodeClosed, Snapshot, ValueChanged
 from coterie.node.data.subscriptions import NO_ITEM
 from coterie.node.data.watches import IncrementalWatch, Watcher, Watchers
+from coterie.sim.app import SimulatedCluster
+from tests.node.simulated_shards import simulated
 from tests.waiting import until
 
 CONFIG = Config(bind="127.0.0.1:0")
@@ -224,3 +226,16 @@ async def test_agent_stream_coalesces_the_changes_to_a_large_ormap(autojump_cloc
         while 100 not in counts:
             counts.append((await anext(stream)).value["c0"])
     assert len(counts) < 10
+
+
+@simulated
+async def test_watch_ends_on_the_new_value_when_a_name_changes_its_type():
+    async with SimulatedCluster(2) as cluster:
+        cluster["n0"].register("visits").set(5)
+        await cluster.converged(timeout=30)
+        with cluster["n1"].watch("visits") as watch:
+            assert watch.poll() == Snapshot({"visits": 5})
+            cluster["n0"].drop("visits")
+            cluster["n0"].counter("visits").increment(7)
+            await cluster.converged(timeout=30)
+            assert list(iter(watch.poll, NO_ITEM))[-1] == CounterChanged("visits", 7)
