@@ -185,7 +185,7 @@ def restore(node: Handle, chunks: list[bytes]) -> bool:
     node._record_action("restores a backup")
     checkers.exemptions.on_copy_restored(restoration.saved_context, None, node._driver.queue.now)
     while merge.merge_next_range(merged_ranges):
-        pass
+        restoration.on_range_merged()
     merge.end(node._clock)
     peer.wake(node._clock)
     node._perform_effects(peer)

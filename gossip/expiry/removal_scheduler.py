@@ -19,6 +19,11 @@ An expired name goes through these stages, with a wait between them:
 The live full member with the lowest name takes each step. The other members step in after a delay,
 whose only purpose is to avoid duplicate work. If many names have expired, each member removes the
 names whose deadlines it has set, so that it cannot set deadlines faster than the names are removed.
+
+Stability proves nothing about another cluster. Suppose that a standby has a cart whose deadline
+is noon, and that the primary extends the deadline at 11:59. If the standby removed the cart then,
+its removal would win against the same writes in every later backup. A deadline from a cluster that
+may still run therefore stays in stage 1 for `IMPORTED_GRACE_NS`.
 """
 
 from __future__ import annotations
@@ -30,7 +35,9 @@ from typing import NamedTuple
 from coterie.crdt import Store
 from coterie.crdt.core.context import Dot
 from coterie.crdt.core.fragment import dot_of
+from coterie.crdt.core.paths import leaf_type
 from coterie.gossip.member import replica_name
+from coterie.gossip.members.imports import Imports
 from coterie.gossip.members.quorum import Quorum
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
@@ -54,6 +61,11 @@ STABILITY_CHECK_INTERVAL_NS = 250 * MILLISECOND
 MIN_RETRY_INTERVAL_NS = SECOND
 MAX_RETRY_INTERVAL_NS = 60 * SECOND
 """The interval between attempts to confirm a deadline grows with the age of the deadline."""
+
+IMPORTED_GRACE_NS = 48 * 3600 * SECOND
+"""How long a later backup can extend an imported deadline. A standby may miss one nightly refresh.
+The wait is limited because a test cluster looks like a standby, but may never be refreshed.
+"""
 
 
 class GracePeriod(NamedTuple):
@@ -142,6 +154,7 @@ class RemovalScheduler:
         budget = MAX_EXPIRED_KEYS_PER_SLICE
         store = self._store
         names = self._names
+        imports = None
         while budget > 0 and (name := self._next_steps.pop_due(now)) is not None:
             step_budget = budget
             # Looking at a name costs as much as removing this many keys.
@@ -154,7 +167,8 @@ class RemovalScheduler:
             if name not in names.expired or self._hidden.has_pending_keys(data_prefix(name)):
                 self._reschedule(name)
                 continue
-            grace = self._grace_periods[name]
+            imports = imports or Imports.load(store)
+            grace = self._grace_period(name, imports, now)
             may_confirm = (
                 grace.cutoff_time == names.expired[name].expired_at and now >= grace.ends_at
             )
@@ -193,6 +207,21 @@ class RemovalScheduler:
                 # to correct the deadline.
                 ends_at = now + OVERDUE_GRACE_NS
         self._grace_periods[name] = GracePeriod(state.expired_at, ends_at)
+
+    def _grace_period(self, name: str, imports: Imports, now: int) -> GracePeriod:
+        """Return the grace period of `name`, prolonged if a backup may bring an extension."""
+        grace = self._grace_periods[name]
+        cutoff = self._names.expired[name].latest
+        # A final cutoff must not wait, because a reused counter is hidden until the removal.
+        if cutoff is None or cutoff.is_final or not imports.is_foreign(cutoff.deadline):
+            return grace
+        # If the name has expired in the other cluster too, its next backup removes the deadline and
+        # that cluster's writes. Any hidden write of this cluster would then be visible again.
+        for key in self._hidden.keys(data_prefix(name)):
+            for write in self._store.live_writes(key):
+                if not imports.is_foreign(write) and leaf_type(key).is_visible((write,)):
+                    return grace
+        return grace._replace(ends_at=max(grace.ends_at, now + IMPORTED_GRACE_NS - self._age(name)))
 
     def _age(self, name: str) -> int:
         """Return the nanoseconds since `name` expired."""

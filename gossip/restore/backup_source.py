@@ -26,8 +26,7 @@ from coterie.crdt import CausalContext
 from coterie.crdt.core.context import original_replica
 from coterie.gossip.identity import directory_id
 from coterie.gossip.member import Claim, replica_name
-
-from .imports import Imports
+from coterie.gossip.members.imports import Imports
 
 
 class Source(Enum):

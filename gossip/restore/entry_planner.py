@@ -16,31 +16,37 @@ Each entry has four versions:
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache, partial
 from typing import NamedTuple
 
 from coterie.crdt import PNCounter, Store
 from coterie.crdt.core.expiry import is_expired
 from coterie.crdt.core.fragment import PAYLOAD, Entry
-from coterie.crdt.core.keys import first_component
+from coterie.crdt.core.keys import encode_key, first_component
 from coterie.crdt.core.paths import leaf_type
 from coterie.crdt.core.values import REMOVED
+from coterie.crdt.maintenance.part_archive import Totals, decode_block, locate
 from coterie.crdt.maintenance.rewrite import (
     COUNTER_TYPES,
     Content,
     Leaves,
     Rewrite,
     content_of,
+    is_same,
     plan_rewrite,
     visible_parts,
 )
+from coterie.crdt.store.formats import counter_part
 from coterie.crdt.store.hidden_writes import uncovered
 from coterie.crdt.types.pncounter import reset_total
+from coterie.gossip.expiry.cutoffs import finally_expired_writes
+from coterie.gossip.expiry.deadlines import Deadlines
 from coterie.gossip.expiry.saved_deadlines import SavedDeadlines
 
 from .name_deadlines import NameDeadlines
 from .options import RestoreOptions
-from .report import EXPIRED, Tally
-from .selection import name_of
+from .report import EXPIRED, EXTENDED_TOO_LATE, Tally
+from .selection import ARCHIVE_SECTION, name_of
 
 
 class LeafVersions(NamedTuple):
@@ -71,6 +77,10 @@ class EntryPlanner:
         self._options = options
         self._deadlines = deadlines
         self._saved_expiry = saved_expiry
+        self._has_outlived = cache(
+            lambda prefix: saved_expiry.has_outlived(prefix, saved_expiry.known)
+        )
+        self._archived_totals = cache(partial(_archived_totals, store))
 
     def preview(
         self,
@@ -87,6 +97,8 @@ class EntryPlanner:
         clock = self._store.clock
         options = self._options
         live, saved, merged = self._unexpired_leaves(key, leaves)
+        if merged != live and leaf_type(key) is PNCounter:
+            merged = {leaf: writes + self._archived_reset(leaf) for leaf, writes in merged.items()}
         if options.only is not None and (saved or merged != live):
             tally.found.add(name)
 
@@ -102,6 +114,12 @@ class EntryPlanner:
             is_lost_whole = merged_content is None or self._deadlines.is_advanced(name)
             if is_protected(_lost_writes(key, live, merged, is_lost_whole=is_lost_whole)):
                 tally.protected[name] += 1
+        if saved_content is not None and name in self._deadlines.renewed:
+            is_restored = final_content is not None and is_same(final_content, saved_content)
+            if not is_restored and _lost_writes(
+                key, saved, merged, is_lost_whole=final_content is None
+            ):
+                tally.add_problem(name, EXTENDED_TOO_LATE)
         tally.count(*self._deadlines.add_to(name, live_content, final_content, saved_content))
 
     def plan_rewrite(self, key: bytes, current: Leaves, saved: Leaves) -> Rewrite:
@@ -128,11 +146,24 @@ class EntryPlanner:
         # Leave out the writes that have expired according to the backup.
         saved = self._saved_expiry.unexpired(key, saved)
         merged = self._saved_expiry.unexpired(key, merged)
+        name = name_of(key)
+        if self._deadlines.has_saved_expired(name) and not self._has_outlived(first_component(key)):
+            merged = uncovered(merged, self._saved_expiry.known)
         # Leave out the writes that have expired according to this member.
         if (hidden := self._store.hidden.names.get(first_component(key))) is not None:
             live = uncovered(live, hidden.bounds)
-            merged = uncovered(merged, hidden.bounds)
+            bounds = hidden.bounds
+            if name in self._deadlines.renewed:
+                bounds = finally_expired_writes(Deadlines(self._store).cutoffs(name))
+            merged = uncovered(merged, bounds)
         return live, saved, merged
+
+    def _archived_reset(self, leaf: bytes) -> Entry:
+        """Return the tombstone that `ArchivedParts` writes once the counter part `leaf` returns."""
+        if (location := locate(counter_part(leaf))) is None:
+            return ()
+        totals = self._archived_totals(location.block).get(location.offset)
+        return () if totals is None else ((0, self._store.replica, 0, (*totals, *totals)),)
 
     def _preview_rewrite(self, key: bytes, merged: Leaves, saved: Leaves, tally: Tally) -> Content:
         """Return the final content of the entry `key`, and count any problem."""
@@ -144,6 +175,11 @@ class EntryPlanner:
             # The limits ignore the timestamp of a write, so it is 0 here.
             self._store.check_writes([(leaf, payload, 0) for payload in payloads])
         return rewrite.content
+
+
+def _archived_totals(store: Store, block: str) -> dict[int, Totals]:
+    writes = store.entries.get(ARCHIVE_SECTION + encode_key(block), ())
+    return decode_block(write[PAYLOAD] for write in writes)
 
 
 def _lost_writes(key: bytes, live: Leaves, merged: Leaves, *, is_lost_whole: bool) -> Entry:

@@ -27,6 +27,8 @@ class NameDeadlines:
         self._options = options
         self._saved: dict[str, int | None] = {}
         self._merged: dict[str, int | None] = {}
+        self.renewed: set[str] = set()
+        """The names whose deadline the merge cancels, or sets to a time in the future."""
 
     def read_saved(self, name: str, entry: Entry) -> None:
         """Remember the deadline of `name` from the writes that the backup has for its key."""
@@ -35,6 +37,9 @@ class NameDeadlines:
     def read_merged(self, name: str, entry: Entry) -> None:
         """Remember the deadline of `name` from the writes that its key has after the merge."""
         self._merged[name] = self._decode(name, entry)
+        is_changed = entry != self._store.writes_of(deadline_key(name))
+        if is_changed and not self._has_passed(self._merged[name]):
+            self.renewed.add(name)
 
     def has_saved_expired(self, name: str) -> bool:
         """Return whether the backup's deadline of `name` has passed."""

@@ -8,8 +8,8 @@ of other clusters fails too: a standby that restores P's backup every night woul
 
 The difference is who wrote the entry. P's backup may delete P's writes anywhere, whereas T's backup
 needs permission (`allow_removals`) to delete them on P. Each write names its replica, and each
-cluster records the replicas that it has imported (`imports.py`). A cluster that replaces a lost one
-also takes over its replicas, by restoring with `take_rights`.
+cluster records the replicas that it has imported (`members/imports.py`). A cluster that replaces a
+lost one also takes over its replicas, by restoring with `take_rights`.
 
 Does removing an entry need permission? The column "A copy" is for a cluster that has this cluster's
 data, as T has P's data.
@@ -33,10 +33,10 @@ from coterie.crdt import CausalContext, Store
 from coterie.crdt.core.context import original_replica
 from coterie.crdt.core.fragment import Entry
 from coterie.gossip.member import LEFT, Claim
+from coterie.gossip.members.imports import Imports
 from coterie.gossip.peer import Peer
 
 from .backup_source import Replicas, Source, replicas_of, source_by_manifest
-from .imports import Imports
 from .old_backups import source_without_manifest, without_unrecorded_imports
 
 

@@ -26,10 +26,10 @@ from coterie.crdt.store.formats import INTERNAL_KEY_PREFIX
 from coterie.gossip.expiry.deadlines import DEADLINES_SECTION
 from coterie.gossip.expiry.saved_deadlines import SavedDeadlines
 from coterie.gossip.member import Claim
+from coterie.gossip.members.imports import IMPORTS_SECTION, Imports
 from coterie.gossip.sharding.names import registered_name
 
 from .entry_planner import EntryPlanner, LeafVersions
-from .imports import IMPORTS_SECTION, Imports
 from .manifest import is_marked_complete, manifest_members, manifest_time
 from .name_deadlines import NameDeadlines
 from .options import RestoreOptions
@@ -209,17 +209,23 @@ class StoreRestore:
     # The merge.
 
     def merged_ranges(self) -> Iterator[tuple[Range, Fragment]]:
-        """Yield the joined state. The caller must merge each range into the store at once."""
+        """Yield the joined state. Merge each range at once, and then call `on_range_merged`."""
         store = self._store
         store.abort_and_close_batch()
         self.provenance.record_imports()
         merged_context = self._join.context(store.replica)
         for key_range, chunk, leaves in self._joined_ranges():
             merged = {leaf.key: leaf.merged for leaf in leaves if leaf.merged}
-            yield key_range, Fragment(merged, merged_context, self._extra_contexts(chunk, leaves))
-            # The range has been merged, so let its writes expire if their deadline has passed.
             saved = Fragment({leaf.key: leaf.saved for leaf in leaves if leaf.saved})
-            self._saved_expiry.on_merged(saved, self._saved_at)
+            self._saved_expiry.before_merge(saved, self._saved_at)
+            yield key_range, Fragment(merged, merged_context, self._extra_contexts(chunk, leaves))
+
+    def on_range_merged(self) -> None:
+        """Let the writes of the latest range expire if their deadline has passed.
+
+        Call this before the range is committed, or a kill would leave the writes without a cutoff.
+        """
+        self._saved_expiry.on_merged()
 
     def _extra_contexts(
         self, chunk: Fragment, leaves: list[LeafVersions]

@@ -10,6 +10,7 @@ from coterie.crdt.maintenance.rewrite import Content, is_same
 MAX_PROBLEMS = 100
 
 EXPIRED = "the saved expiry time has passed"
+EXTENDED_TOO_LATE = "its data has expired or was deleted here, but the backup has a newer deadline"
 
 
 @dataclass(kw_only=True)

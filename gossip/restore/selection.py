@@ -29,9 +29,9 @@ HTTP_REQUESTS_SECTION = section(b"", INTERNAL + "requests", LWWMap)
 
 RATE_COUNTS_SECTION = section(b"", INTERNAL + "counts", LWWMap)
 
-RESET_SECTIONS = tuple(
-    section(b"", INTERNAL + name, LWWMap) for name in (ARCHIVED_PARTS, ERASED_PARTS)
-)
+ARCHIVE_SECTION = section(b"", INTERNAL + ARCHIVED_PARTS, LWWMap)
+
+RESET_SECTIONS = (ARCHIVE_SECTION, section(b"", INTERNAL + ERASED_PARTS, LWWMap))
 """The internal maps that record resets of counters."""
 
 

@@ -2,6 +2,7 @@
 
 import random
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -276,3 +277,37 @@ async def test_partial_data_is_reported_while_the_only_peer_is_failed(tmp_path, 
         assert "repeat the restore" in caplog.text
         await cluster["n0"].restore(tmp_path / "backup")
         assert not has_partial_data(cluster["n0"])
+
+
+@pytest.mark.parametrize("has_saved_cutoff", [False, True])
+@simulated
+async def test_expired_name_stays_gone_after_a_failure_between_ranges(tmp_path, has_saved_cutoff):
+    path = tmp_path / "backup"
+    async with SimulatedCluster(1, seed=1) as cluster:
+        node = cluster["n0"]
+        node.map("prices")["first"] = 0
+        node.expire("prices", 5)
+        write_prices(node)
+        if has_saved_cutoff:
+            await trio.sleep(5)
+            node.map("prices")["a new price"] = 1
+        await node.backup(path)
+    await trio.sleep(60)
+    expected = {"a new price": 1} if has_saved_cutoff else {}
+    merge_next_range = BackupRestore.merge_next_range
+
+    def merge_one_range(self, ranges):
+        patch.setattr(BackupRestore, "merge_next_range", Mock(side_effect=OSError("cannot read")))
+        return merge_next_range(self, ranges)
+
+    async with SimulatedCluster(2, seed=2) as cluster:
+        node = cluster["n0"]
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(BackupRestore, "merge_next_range", merge_one_range)
+            with pytest.raises(OSError, match="cannot read"):
+                await node.restore(path, take_rights=True)
+        await trio.sleep(120)
+        assert node.map("prices").value == expected
+        await node.restore(path, take_rights=True)
+        await trio.sleep(30)
+        assert cluster["n1"].map("prices").value == expected

@@ -16,7 +16,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from coterie.crdt import LWWMap, Store
-from coterie.crdt.core.fragment import PAYLOAD, Entry
+from coterie.crdt.core.context import original_replica
+from coterie.crdt.core.fragment import PAYLOAD, Entry, Write, dot_of
 from coterie.crdt.core.keys import encode_key
 from coterie.crdt.core.paths import section
 from coterie.crdt.maintenance.erasure import IMPORTS_MAP
@@ -51,6 +52,12 @@ class Imports:
                 self.replicas.update(value.split())
                 if key.startswith(TAKEOVERS_PREFIX):
                     self.taken_over.update(value.split())
+
+    def is_foreign(self, write: Write) -> bool:
+        """Return whether `write` was made in another cluster that may still be running."""
+        writer, _ = dot_of(write)
+        replica = original_replica(writer)
+        return replica in self.replicas and replica not in self.taken_over
 
     def add_to(self, store: Store) -> None:
         """Add records for these replicas to `store`."""
