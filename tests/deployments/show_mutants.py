@@ -285,7 +285,7 @@ SCENARIO_MUTANTS = {
             "(lambda confirm, now: confirm(now))(",
         ),
         "record-counts-before-the-catch-up": Bug(
-            "gossip.counters.heirs:Heirs.read", "if not (", "if False and ("
+            "gossip.counters.heirs:Heirs.read", "if any(", "if False and any("
         ),
         "holder-spends-claimed-rights": Bug(
             "gossip.counters.heirs:Heirs.read",

@@ -370,6 +370,30 @@ async def test_disk_is_checked_if_no_thread_can_start(tmp_path, monkeypatch):
         assert "disk_sync" in (await examine(one))["measured"]
 
 
+async def test_rights_without_a_holder_are_reported_until_they_are_recovered():
+    async with Node(config("one")) as node:
+        serve_stats(node)
+        stock = node.bounded("stock")
+        stock.increment(10)
+        stock._write(stock._prefix + b"exited", (7, 0, ()))
+        (finding,) = await findings_of(node, "data.rights")
+        assert finding.endswith("7 of 'stock'")
+        node.force_leave("unused")
+        assert await findings_of(node, "data.rights") == []
+        assert stock.rights == 17
+
+
+async def test_rights_of_a_primary_are_not_reported_on_its_standby(tmp_path):
+    async with Node(config("primary")) as node:
+        node.bounded("stock").increment(10)
+        await node.backup(tmp_path / "backup")
+    async with Node(config("standby")) as node:
+        serve_stats(node)
+        await node.restore(tmp_path / "backup")
+        node.bounded("stock").increment()
+        assert await findings_of(node, "data.rights") == []
+
+
 async def test_overspent_bounded_counter_is_reported():
     async with Node(config("one")) as node:
         serve_stats(node)

@@ -1,0 +1,51 @@
+"""Finds the bounded counters whose rights were spent twice, or cannot be spent at all."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import NamedTuple
+
+import trio
+
+from coterie.crdt import BoundedCounter
+from coterie.crdt.core.keys import decode_key
+from coterie.crdt.core.paths import walk
+from coterie.crdt.core.schema import TYPES
+from coterie.crdt.types.counter import VALUE
+from coterie.gossip import Peer
+from coterie.gossip.restore.imports import Imports
+
+VALUES_PER_CHECKPOINT = 256
+
+
+class Imbalances(NamedTuple):
+    """Amounts by the path of their counter, such as `'stock'/'tea'`."""
+
+    overspent: Counter[str]
+    orphaned: Counter[str]
+    """The rights without a holder. The restored rights of another cluster do not count."""
+
+
+async def find_imbalances(peer: Peer) -> Imbalances:
+    """Examine all bounded counters of `peer`, and let other tasks run meanwhile."""
+    found = Imbalances(Counter(), Counter())
+    imports = Imports.load(peer.store)
+    foreign = imports.replicas - imports.taken_over
+    for count, counter in enumerate(peer.store.values_of_type(BoundedCounter), 1):
+        if counter is not None and (total := counter._sum(VALUE)) < 0:
+            found.overspent[_path_of(counter)] = -total
+        elif counter is not None and not foreign.issuperset(_writers_of(counter)):
+            for holder, rights in peer.components.rights.orphaned_rights(counter).items():
+                if holder not in foreign:
+                    found.orphaned[_path_of(counter)] += rights
+        if count % VALUES_PER_CHECKPOINT == 0:
+            await trio.lowlevel.checkpoint()
+    return found
+
+
+def _writers_of(counter: BoundedCounter) -> set[str]:
+    return {writer for row in counter._keys() for _, writer, _, _ in counter._entry(row)}
+
+
+def _path_of(counter: BoundedCounter) -> str:
+    return "/".join(repr(decode_key(step.name)) for step in walk(counter._prefix, TYPES))

@@ -1,0 +1,65 @@
+"""Tests that kills, restores and forks neither strand nor duplicate bounded-counter rights."""
+
+import pytest
+import trio
+
+from coterie import BlockingNode, Config
+from coterie.sim.app import SimulatedCluster, run, system
+from tests.waiting import until
+
+
+@pytest.mark.parametrize("is_lent", [False, True])
+def test_kill_right_after_a_start_strands_no_rights(monkeypatch, is_lent):
+    monkeypatch.setattr(system, "FLUSH_SECONDS", 0.2)
+
+    async def main():
+        async with SimulatedCluster(2) as cluster:
+            for name in cluster.names:
+                await cluster[name].wait_ready(timeout=60)
+                cluster[name].bounded("stock").increment(30)
+                await cluster[name].sync(acks="all", timeout=10)
+            await cluster.leave("n1") if is_lent else cluster.crash("n1")
+            await cluster.restart("n1")
+            await trio.sleep(0.02)
+            cluster["n0"].bounded("stock").transfer(5, "n1")
+            cluster.crash("n1")
+            node = await cluster.restart("n1")
+            await cluster.until(lambda: node.bounded("stock").rights == 35, 30)
+
+    run(main, seed=1)
+
+
+@pytest.mark.parametrize("takes_again", [True])
+@pytest.mark.parametrize(("sold", "left"), [(0, 40), (10, 30), (50, 0)])
+def test_later_backup_leaves_no_rights_beyond_the_value(tmp_path, sold, left, takes_again):
+    async def main():
+        async with SimulatedCluster(1) as cluster:
+            node = cluster["n0"]
+            node.bounded("stock").increment(100)
+            await node.backup(tmp_path / "earlier")
+            await cluster.leave("n0")
+            node = await cluster.restart("n0")
+            await node.wait_ready(timeout=60)
+            node.bounded("stock").decrement(60)
+            await node.backup(tmp_path / "later")
+            cluster.crash("n0")
+            node = await cluster.restart("n0", lose_disk=True)
+            await node.wait_ready(timeout=60)
+            await node.restore(tmp_path / "earlier", take_rights=True)
+            stock = node.bounded("stock")
+            stock.decrement(sold)
+            for name in ("later", "later", "earlier"):
+                await node.restore(tmp_path / name, take_rights=takes_again)
+                assert (stock.value, stock.rights) == (left, left)
+
+    run(main, seed=1)
+
+
+def test_master_passes_the_rights_of_a_worker_to_the_next_worker():
+    with BlockingNode(Config(name="master", bind="127.0.0.1:0")) as master:
+        master._before_server_fork()
+        config = Config(name="worker", bind="127.0.0.1:0", join=[str(master.address)])
+        with BlockingNode(config) as worker:
+            worker.bounded("stock").increment(100)
+        with BlockingNode(config) as worker:
+            until(lambda: worker.bounded("stock").rights == 100)
