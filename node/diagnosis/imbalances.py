@@ -13,7 +13,7 @@ from coterie.crdt.core.paths import walk
 from coterie.crdt.core.schema import TYPES
 from coterie.crdt.types.counter import VALUE
 from coterie.gossip import Peer
-from coterie.gossip.restore.imports import Imports
+from coterie.gossip.members.imports import Imports
 
 VALUES_PER_CHECKPOINT = 256
 
