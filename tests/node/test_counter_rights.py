@@ -18,7 +18,10 @@ def test_kill_right_after_a_start_strands_no_rights(monkeypatch, is_lent):
                 await cluster[name].wait_ready(timeout=60)
                 cluster[name].bounded("stock").increment(30)
                 await cluster[name].sync(acks="all", timeout=10)
-            await cluster.leave("n1") if is_lent else cluster.crash("n1")
+            if is_lent:
+                await cluster.leave("n1")
+            else:
+                cluster.crash("n1")
             await cluster.restart("n1")
             await trio.sleep(0.02)
             cluster["n0"].bounded("stock").transfer(5, "n1")
@@ -29,17 +32,18 @@ def test_kill_right_after_a_start_strands_no_rights(monkeypatch, is_lent):
     run(main, seed=1)
 
 
-@pytest.mark.parametrize("takes_again", [True])
+@pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize(("sold", "left"), [(0, 40), (10, 30), (50, 0)])
-def test_later_backup_leaves_no_rights_beyond_the_value(tmp_path, sold, left, takes_again):
+def test_later_backup_leaves_no_rights_beyond_the_value(tmp_path, sold, left, restarts):
     async def main():
         async with SimulatedCluster(1) as cluster:
             node = cluster["n0"]
             node.bounded("stock").increment(100)
             await node.backup(tmp_path / "earlier")
-            await cluster.leave("n0")
-            node = await cluster.restart("n0")
-            await node.wait_ready(timeout=60)
+            if restarts:
+                await cluster.leave("n0")
+                node = await cluster.restart("n0")
+                await node.wait_ready(timeout=60)
             node.bounded("stock").decrement(60)
             await node.backup(tmp_path / "later")
             cluster.crash("n0")
@@ -49,7 +53,7 @@ def test_later_backup_leaves_no_rights_beyond_the_value(tmp_path, sold, left, ta
             stock = node.bounded("stock")
             stock.decrement(sold)
             for name in ("later", "later", "earlier"):
-                await node.restore(tmp_path / name, take_rights=takes_again)
+                await node.restore(tmp_path / name, take_rights=True)
                 assert (stock.value, stock.rights) == (left, left)
 
     run(main, seed=1)
