@@ -32,9 +32,10 @@ def test_kill_right_after_a_start_strands_no_rights(monkeypatch, is_lent):
     run(main, seed=1)
 
 
+@pytest.mark.parametrize("only", [None, ["stock"]])
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize(("sold", "left"), [(0, 40), (10, 30), (50, 0)])
-def test_later_backup_leaves_no_rights_beyond_the_value(tmp_path, sold, left, restarts):
+def test_later_backup_leaves_no_rights_beyond_the_value(tmp_path, sold, left, restarts, only):
     async def main():
         async with SimulatedCluster(1) as cluster:
             node = cluster["n0"]
@@ -49,12 +50,33 @@ def test_later_backup_leaves_no_rights_beyond_the_value(tmp_path, sold, left, re
             cluster.crash("n0")
             node = await cluster.restart("n0", lose_disk=True)
             await node.wait_ready(timeout=60)
-            await node.restore(tmp_path / "earlier", take_rights=True)
+            await node.restore(tmp_path / "earlier", only=only, take_rights=True)
             stock = node.bounded("stock")
             stock.decrement(sold)
             for name in ("later", "later", "earlier"):
-                await node.restore(tmp_path / name, take_rights=True)
+                await node.restore(tmp_path / name, only=only, take_rights=True)
                 assert (stock.value, stock.rights) == (left, left)
+
+    run(main, seed=1)
+
+
+@pytest.mark.parametrize("takes_again", [False, True])
+@pytest.mark.parametrize("restorer", ["n0", "n1"])
+def test_later_backup_lowers_the_rights_whoever_restores_it(tmp_path, restorer, takes_again):
+    async def main():
+        async with SimulatedCluster(1, seed=1) as lost:
+            lost["n0"].bounded("stock").increment(100)
+            await lost["n0"].backup(tmp_path / "earlier")
+            lost["n0"].bounded("stock").decrement(60)
+            await lost["n0"].backup(tmp_path / "later")
+        async with SimulatedCluster(2, seed=2) as cluster:
+            await cluster.converged(timeout=30)
+            await cluster["n0"].restore(tmp_path / "earlier", take_rights=True)
+            cluster["n0"].bounded("stock").decrement(10)
+            await cluster.converged(timeout=30)
+            await cluster[restorer].restore(tmp_path / "later", take_rights=takes_again)
+            await cluster.converged(timeout=30)
+            assert [cluster[name].bounded("stock").rights for name in cluster.names] == [30, 0]
 
     run(main, seed=1)
 
