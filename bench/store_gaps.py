@@ -81,19 +81,25 @@ def measure_steps(directory: Path) -> Iterator[float]:
         seed = cluster.running[0]
         seed.call(settle)
         # The first start is a join. The second start has a directory, and has missed some writes.
-        for is_restart in (False, True):
-            if is_restart:
-                cluster.running.pop().close()
-                seed.call(overwrite, 100)
-            before = seed.cpu_seconds
-            member = cluster.add("m1")
-            member.call(settle)
-            yield seed.cpu_seconds - before + member.cpu_seconds - member.import_cpu_seconds
+        yield measure_start(cluster)
+        cluster.running.pop().close()
+        seed.call(overwrite, 100)
+        yield measure_start(cluster)
+        member = cluster.running[-1]
         before = seed.cpu_seconds + member.cpu_seconds
         seed.call(overwrite, BURST_KEYS, acks=2)
         member.call(settle)
         yield seed.cpu_seconds + member.cpu_seconds - before
         cluster.wait_for_same_data()
+
+
+def measure_start(cluster: Members) -> float:
+    """Start the second member, and return the CPU time of both members until it has settled."""
+    seed = cluster.running[0]
+    before = seed.cpu_seconds
+    member = cluster.add("m1")
+    member.call(settle)
+    return seed.cpu_seconds - before + member.cpu_seconds - member.import_cpu_seconds
 
 
 # Functions that run in a member's process.
