@@ -21,6 +21,7 @@ from coterie.crdt.maintenance.erasure import (
     delete_map_key,
     keys_to_erase,
     remove_invisible_leaves,
+    select_keys,
     write_barrier,
 )
 from coterie.gossip.coordination.services import provider_of
@@ -42,10 +43,7 @@ def erase(node: Handle, name: str, key: str | None) -> bool:
     """Erase a value or one of its keys. Return False if there is nothing to erase."""
     store = node._unpaused_peer().store
     is_deleted = delete_map_key(store, name, key)
-    try:
-        keys = keys_to_erase(store, name, key, prefix=False)
-    except ValueError:  # This type of value has no keys.
-        return is_deleted
+    keys = keys_to_erase(store, select_keys(name, key, prefix=False))
     if not store.remove(keys) and not is_deleted:
         return False
     replica, counter = write_barrier(store)
@@ -62,7 +60,7 @@ def purge(node: Handle, name: str) -> bool:
     checker = node._driver.checkers.data.lanes
     checker.is_purging = True
     try:
-        remove_invisible_leaves(store, name, erasure.key, prefix=False)
+        remove_invisible_leaves(store, select_keys(name, erasure.key, prefix=False))
     finally:
         checker.is_purging = False
     return True

@@ -27,7 +27,7 @@ from coterie.gossip.support.internal_maps import InternalMaps
 from coterie.gossip.timing import SECOND
 
 from .coordinator import ShardCoordinator
-from .names import MAP_PREFIX_BYTES, map_prefix
+from .names import MAP_PREFIX_BYTES, MapNames, map_prefix
 from .rebalancing import Rebalancer
 from .requests import ShardRequests
 
@@ -86,6 +86,7 @@ class ShardEraser:
         rebalancer: Rebalancer,
         coordinator: ShardCoordinator,
         requests: ShardRequests,
+        names: MapNames,
     ) -> None:
         self._membership = shared.membership
         self._horizon_seconds = min(shared.timing.horizon / SECOND, MAX_TTL_SECONDS)
@@ -96,6 +97,9 @@ class ShardEraser:
         self.requests = requests
         self._orders = maps.open(ORDERS_MAP, self._on_order_changed)
         self._orders_written = 0
+        self._names = names
+        # An order arrives together with the removal of the name, and the order must find the name.
+        names.before_removal = self._execute_orders
 
     def erase(self, shard_id: int, selection: Selection, max_stamp: int) -> ErasedWrites:
         """Erase the selected writes with a timestamp up to `max_stamp` from the local replica."""
@@ -105,6 +109,9 @@ class ShardEraser:
         erased = replicas.erase(shard_id, selection.has, max_stamp)
         if erased:
             self._rebalancer.expiry.garbage.pop(shard_id, None)
+        if self._names.erasing:
+            for prefix in filter(selection.has, self.prefixes_in(shard_id)):
+                self._names.on_used(prefix)
         return ErasedWrites(len(erased), max(erased.values(), default=0))
 
     def discard_buffers(self, selection: Selection, max_stamp: int, now: int) -> None:
@@ -129,12 +136,17 @@ class ShardEraser:
             key = f"{name}\0{self._store.replica}{self._orders_written}"
             self._orders.put_essential(key, [max_stamp, *selectors], self._horizon_seconds)
 
+    def _execute_orders(self) -> None:
+        for key in list(self._orders):
+            self._on_order_changed(key)
+
     def _on_order_changed(self, key: str | bytes) -> None:
         if not isinstance(key, str) or key.rpartition("\0")[0] != self._membership.me.name:
             return
         match self._orders.get_including_expired(key):
             case [int(max_stamp), *selectors]:
                 selection = Selection(item for item in selectors if type(item) is bytes)
+                self._names.on_erasure(selection.has)
                 # Erase everything in one step, so that no entry is served in the meantime.
                 for shard_id in self._rebalancer.replicas.by_shard:
                     self.erase(shard_id, selection, max_stamp)

@@ -3,14 +3,21 @@
 The key of a sharded entry holds only a hash of its map's name, so the names are kept in an internal
 map that every member replicates. A name is written once, by the first member that uses the map.
 Release 0.3.0 stored no names, so the maps in its data are unnamed until a member uses them.
+
+An erasure removes the name of a map after its entries. Suppose that a member writes to the map in
+between. The writer finds the name registered, and the erasure then removes the name, so the new
+entry is in an unnamed map, and no erasure of a prefix can be complete. A member therefore registers
+a removed name again if the member has written to the map since the erasure began, or if the erasure
+has left newer entries in its replicas.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from hashlib import blake2b
 
 from coterie.crdt import LWWMap, Store
-from coterie.crdt.core.keys import decode_key, encode_key, escape
+from coterie.crdt.core.keys import decode_key, encode_key
 from coterie.crdt.core.paths import section
 from coterie.crdt.store.store import INTERNAL
 from coterie.gossip.support.internal_maps import InternalMaps
@@ -23,9 +30,6 @@ MAP_PREFIX_BYTES = 1 + HASH_BYTES
 NAMES_MAP = "shard names"
 
 NAMES_SECTION = section(b"", INTERNAL + NAMES_MAP, LWWMap)
-
-SHARDING_STATE_PREFIX = escape(encode_key(INTERNAL + "shard"))
-"""The prefix of the store keys of all internal maps that belong to sharding."""
 
 
 def map_prefix(name: str) -> bytes:
@@ -50,14 +54,37 @@ class MapNames:
         self._map = maps.open(NAMES_MAP, self._on_name_changed)
         self.by_prefix: dict[bytes, str] = {}
         """The registered names, by `map_prefix`."""
+        self.erasing: set[bytes] = set()
+        """The `map_prefix` of each map that is being erased, and has not been used since."""
+        self._reused: set[bytes] = set()
+        """The `map_prefix` of each map that has been used since its erasure began."""
+        self.before_removal: Callable[[], None] = lambda: None
+        """Called when a name has been removed, while `by_prefix` still has the name."""
 
     def _on_name_changed(self, name: str | bytes) -> None:
         if not isinstance(name, str):
             return
-        if self._map.get_including_expired(name) is None:
-            self.by_prefix.pop(map_prefix(name), None)
-        else:
-            self.by_prefix[map_prefix(name)] = name
+        prefix = map_prefix(name)
+        if self._map.get_including_expired(name) is not None:
+            self.by_prefix[prefix] = name
+        elif prefix in self.by_prefix:
+            self.before_removal()
+            del self.by_prefix[prefix]
+            self.erasing.discard(prefix)
+            if prefix in self._reused:
+                self._reused.remove(prefix)
+                self.add(name)
+
+    def on_erasure(self, is_selected: Callable[[bytes], bool]) -> None:
+        """Note the start of an erasure of the maps whose `map_prefix` satisfies `is_selected`."""
+        self.erasing.update(filter(is_selected, self.by_prefix))
+        self._reused -= self.erasing
+
+    def on_used(self, prefix: bytes) -> None:
+        """Keep the name of the map with `prefix` registered, even if an erasure removes it."""
+        if prefix in self.erasing:
+            self._reused.add(prefix)
+            self.erasing.discard(prefix)
 
     def matching(self, prefix: str) -> list[str]:
         """Return the sorted names that start with `prefix`."""

@@ -20,8 +20,9 @@ import trio
 
 from coterie.crdt import CausalContext
 from coterie.crdt.core.keys import unsupported_key_message
-from coterie.crdt.maintenance.erasure import delete_map_key, write_barrier
+from coterie.crdt.maintenance.erasure import check_key, delete_map_key, write_barrier
 from coterie.crdt.store.store import MAX_ATOMIC_DROP_LEAVES
+from coterie.gossip import Peer
 from coterie.gossip.lifecycle.seed_wait import SEED_WAIT_NS
 from coterie.gossip.roster import Process
 from coterie.gossip.wire.user_messages import MAX_TIMEOUT_MS
@@ -39,6 +40,7 @@ from coterie.node.erasure.protocol import (
 from coterie.node.erasure.sharded import ShardedErasure, collect_responses
 from coterie.node.erasure.target import ErasureTarget, is_sharded, recovered_keys, store_keys
 from coterie.node.startup.data_wait import wait_for_initial_data
+from coterie.node.storage.cached_responses import strip_shared_records
 
 FIRST_RETRY_DELAY_SECONDS = 0.1
 """The delay before the second round. It doubles, because every round rewrites all databases."""
@@ -53,6 +55,8 @@ async def erase_everywhere(node: NodeContext, target: ErasureTarget, timeout: fl
     # The other members would reject a tombstone under any other name, and never converge.
     if not isinstance(target.name, str):
         raise TypeError(f"name must be a str, not {type(target.name).__name__}; try: str(name)")
+    if target.key is not None and target.is_prefix:
+        raise ValueError("cannot erase by key and by name prefix at the same time")
     # A node that has just started may not know its cluster yet, so wait briefly for the members.
     await wait_for_initial_data(node, SEED_WAIT_NS / NS)
     require_service(node.active_peer(), "erase data")
@@ -118,6 +122,7 @@ class _Rounds:
             with trio.move_on_at((trio.current_time() + self._deadline) / 2):
                 await _catch_up(self._node, self._caught_up)
             peer = self._node.active_peer()
+            _check_target(peer, self._target)
             has_data = any(map(peer.store.live_writes, store_keys(peer, self._target)))
             self._has_removed |= has_data
             # Every removal spreads the key again, even to a member that has confirmed and is about
@@ -162,6 +167,18 @@ class _Rounds:
         # Prefer to name the members that had tombstones in every round. The others may just have
         # run out of time in the last round.
         return awaited or remaining - self._collected or remaining
+
+
+def _check_target(peer: Peer, target: ErasureTarget) -> None:
+    """Raise `TypeError` or `ValueError` if the value that `target` names cannot have its key."""
+    if target.key is None:
+        return
+    try:
+        check_key(peer.store, target.name, target.key)
+    except ValueError:
+        # A sharded map can have the same name as a value without keys, such as a counter.
+        if not is_sharded(peer, target.name):
+            raise
 
 
 async def _catch_up(node: NodeContext, caught_up: set[Process]) -> None:
@@ -212,6 +229,8 @@ async def _request_confirmations(
 ) -> Confirmations:
     """Make all members wipe their logs and files, and return their confirmations."""
     peer = node.active_peer()
+    # Members of release 0.9.0 do not strip their own copies of these records.
+    node.apply(strip_shared_records, peer.store)
     # Each member waits for this no-op update and the removals before it, and only then wipes.
     replica, counter = node.apply(write_barrier, peer.store)
     request = ErasureRequest(replica, counter, *target)

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import trio
 
+from coterie.crdt.core.clock import MAX_TIMESTAMP
 from coterie.crdt.core.keys import encode_key
 from coterie.gossip import Peer
 from coterie.gossip.sharding.erasure import Selection
@@ -106,6 +107,9 @@ async def erase_local_entries(
     eraser = peer.shard_eraser
     selectors = target.selectors(map_names(peer))
     selection = Selection(selectors)
+    is_first_pass = until == MAX_TIMESTAMP
+    if is_first_pass:
+        peer.shard_names.on_erasure(selection.has)
     erased_keys = 0
     latest = 0
 

@@ -1,7 +1,6 @@
 """Describes the data that an erasure removes, and selects its keys in the store of a member.
 
-The store hides the writes of an expired name from readers before it removes them, so an erasure
-must also search the hidden keys. The entries of sharded maps are not in a member's store.
+The entries of sharded maps are not in a member's store, and have selectors instead.
 """
 
 from __future__ import annotations
@@ -9,11 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from coterie.crdt.maintenance.erasure import keys_to_erase, leaf_filter
+from coterie.crdt.maintenance.erasure import ErasedKeys, keys_to_erase, select_keys
 from coterie.gossip import Peer
-from coterie.gossip.expiry.deadlines import cutoffs_key, deadline_key
+from coterie.gossip.expiry.deadlines import MARKERS_SECTION
+from coterie.gossip.restore.selection import PER_NAME_SECTIONS
 from coterie.gossip.sharding.erasure import EVERYTHING, selector_for
-from coterie.gossip.sharding.names import SHARDING_STATE_PREFIX
+from coterie.gossip.sharding.names import NAMES_SECTION
 
 
 class ErasureTarget(NamedTuple):
@@ -27,6 +27,11 @@ class ErasureTarget(NamedTuple):
     def may_be_sharded(self) -> bool:
         """Whether a sharded map can have the key."""
         return self.key is None or isinstance(self.key, str | bytes)
+
+    def selected_keys(self) -> ErasedKeys:
+        """Return the selected store keys, including the internal records that contain a name."""
+        sections = (*PER_NAME_SECTIONS, MARKERS_SECTION)
+        return select_keys(self.name, self.key, prefix=self.is_prefix, record_sections=sections)
 
     def names(self, known: Iterable[str]) -> list[str]:
         """Return the names of the selected maps. A prefix selects among the names `known`."""
@@ -48,23 +53,9 @@ def is_sharded(peer: Peer, name: str) -> bool:
 
 def store_keys(peer: Peer, target: ErasureTarget) -> list[bytes]:
     """Return the keys of the leaves that the erasure of `target` removes."""
-    try:
-        keys = keys_to_erase(peer.store, target.name, target.key, prefix=target.is_prefix)
-    except ValueError:
-        # A sharded map can have the same name as a value without keys.
-        # Such a value, for example a counter, rejects `target.key`, but the sharded map accepts it.
-        if target.is_prefix or not is_sharded(peer, target.name):
-            raise
-        return []
-    is_selected = leaf_filter(target.name, target.key, prefix=target.is_prefix)
-    keys += filter(is_selected, peer.store.hidden.all_keys())
-    if target.key is None:
-        # A deadline contains its name, and would also apply to later writes.
-        for record in (deadline_key(target.name), cutoffs_key(target.name)):
-            keys += peer.store.keys(record) if target.is_prefix else [record]
-    # An empty prefix matches internal names too. Keep the state of sharding, because the erasure of
-    # the sharded maps relies on it.
-    return [key for key in keys if not key.startswith(SHARDING_STATE_PREFIX)]
+    keys = keys_to_erase(peer.store, target.selected_keys())
+    # The erasure of sharded maps relies on their names, and removes the names itself.
+    return [key for key in keys if not key.startswith(NAMES_SECTION)]
 
 
 def recovered_keys(peer: Peer, target: ErasureTarget) -> list[bytes]:
@@ -73,14 +64,9 @@ def recovered_keys(peer: Peer, target: ErasureTarget) -> list[bytes]:
     Such a write arrives after the removal if its data directory returns during the erasure. The
     writes of running processes stay, so that an erasure ends while the application keeps writing.
     """
-    try:
-        keys = store_keys(peer, target)
-    except ValueError:
-        # The name has been reused for a type without keys.
-        return []
     running = peer.roster.running_replicas()
     return [
         key
-        for key in keys
+        for key in store_keys(peer, target)
         if any(replica not in running for _, replica, _, _ in peer.store.live_writes(key))
     ]

@@ -218,6 +218,25 @@ async def test_names_and_keys_are_searchable_until_erased(path):
         assert not any(text in file.read_bytes() for text in (b"carts", b"users", b"ann", b"bob"))
 
 
+async def test_salt_of_unknown_purpose_is_deleted_by_a_prefix_erasure(path):
+    with open_audit(path) as audit:
+        # Release 0.9.0 stored a salt without its purpose.
+        audit._salts.hash("old")
+        for name in ("old", "new"):
+            await audit.record("local", "http", "broadcast", "", name, result="200", is_data=False)
+        await audit.forget("tmp/", prefix=True)
+    assert len(latest_records([path], "new", None, 9)) == 1
+    with pytest.raises(LookupError):
+        latest_records([path], "old", None, 9)
+
+
+async def test_erasure_of_an_integer_element_deletes_its_salt(path):
+    with open_audit(path) as audit:
+        await put(audit, "ids", "42")
+        await audit.forget("ids", 42)
+    assert latest_records([path], "ids", "42", 9) == []
+
+
 async def test_same_name_has_different_hashes_in_different_logs(tmp_path):
     found = []
     for name in "ab":

@@ -1,6 +1,7 @@
 """End-to-end tests of the audit log: recording changes, searching and erasure."""
 
 import getpass
+import json
 import os
 import sys
 
@@ -44,6 +45,35 @@ async def test_http_changes_are_audited_and_unsearchable_after_erasure(tmp_path)
         get_audit_log(log).close()
 
 
+async def test_prefix_erasure_keeps_the_records_of_unrelated_names(tmp_path):
+    log = tmp_path / "audit.log"
+
+    def use(agent):
+        agent.request("PUT", "v1", "sharded", "accounts", "ann", body="1")
+        agent.request("PUT", "v1", "services", "web", "web-1", body='{"port": 80}')
+        agent.request("DELETE", "v1", "services", "web", "web-1")
+        for topic in ("deploys", "tmp/both"):
+            agent.request("POST", "v1", "broadcast", body=json.dumps({"topic": topic}))
+        for name in ("tmp/dropped", "tmp/both"):
+            agent.request("PUT", "v1", "maps", name, "ann", body="1")
+            agent.request("DELETE", "v1", "names", name)
+        agent.request("PUT", "v1", "sharded", "tmp/sharded", "ann", body="1")
+
+        agent.request("POST", "v1", "erase", body='{"name": "tmp/", "prefix": true}')
+        for name in ("accounts", "web", "deploys"):
+            assert agent.get("v1", "audit", name=name)["records"]
+        for name in ("tmp/dropped", "tmp/both", "tmp/sharded"):
+            with pytest.raises(AgentProblemError, match="erased"):
+                agent.get("v1", "audit", name=name)
+
+    try:
+        async with served(audit=log) as address:
+            with Client(f"http://{address}") as agent:
+                await trio.to_thread.run_sync(use, agent)
+    finally:
+        get_audit_log(log).close()
+
+
 async def test_grpc_and_consul_changes_are_audited(tmp_path):
     log = tmp_path / "audit.log"
 
@@ -71,7 +101,13 @@ async def test_grpc_and_consul_changes_are_audited(tmp_path):
             ("consul", "put agent/check/pass", "200"),
         ]
         assert latest_records([log], "visits", None, 9) == records[:2]
+        assert latest_records([log], "consul.kv", None, 9) == records[2:3]
         assert latest_records([log], "web", None, 9) == records[3:4]
         assert latest_records([log], "disk", None, 9) == records[5:]
+        await get_audit_log(log).forget("", prefix=True)
+        assert latest_records([log], "web", None, 9) == records[3:4]
+        for name in ("visits", "consul.kv"):
+            with pytest.raises(LookupError):
+                latest_records([log], name, None, 9)
     finally:
         get_audit_log(log).close()

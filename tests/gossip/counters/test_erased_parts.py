@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.crdt.maintenance.erasure import keys_to_erase
+from coterie.crdt.maintenance.erasure import keys_to_erase, select_keys
 from coterie.gossip.counters.erased_parts import MAX_CHECKED_KEYS_PER_SLICE
 from coterie.sim import Simulation, maintenance
 from coterie.sim.plans.actions import configure
@@ -86,7 +86,7 @@ def test_erasing_everything_keeps_the_records():
     sim["n2"].counter("visits").increment(5)
     erase_without(sim, "n2")
     store = sim["n0"]._peer().store
-    store.remove(keys_to_erase(store, "", None, prefix=True))
+    store.remove(keys_to_erase(store, select_keys("", None, prefix=True)))
     assert values_after_heal(sim) == {5}
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.crdt.maintenance.erasure import keys_to_erase, remove_invisible_leaves
+from coterie.crdt.maintenance.erasure import keys_to_erase, remove_invisible_leaves, select_keys
 from coterie.gossip.counters.lanes import YES, Lanes
 from coterie.gossip.persistence import Persistence
 from coterie.sim import Simulation
@@ -134,10 +134,10 @@ def test_erase_removes_tombstone_in_unowned_lane(name, prefix):
     sim["n2"].restart()
     sim.run(5.0)
     store = sim["n0"]._peer().store
-    assert store.remove(keys_to_erase(store, name, None, prefix=prefix))
+    assert store.remove(keys_to_erase(store, select_keys(name, None, prefix=prefix)))
     sim.run(30.0)
     assert any(b"visits" in key for key in store.entries)
-    remove_invisible_leaves(store, name, None, prefix=prefix)
+    remove_invisible_leaves(store, select_keys(name, None, prefix=prefix))
     sim.run(30.0)
     for node in sim.nodes:
         assert not any(b"visits" in key for key in node._peer().store.entries)

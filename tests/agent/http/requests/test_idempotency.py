@@ -154,6 +154,18 @@ def test_record_does_not_retain_erased_value(agent: Agent) -> None:
     assert not [path for path in files if b"a private matter" in path.read_bytes()]
 
 
+def test_record_does_not_retain_erased_name(agent: Agent) -> None:
+    key = {"Idempotency-Key": "drop"}
+    request_value(agent, "PUT", "/v1/maps/cart-of-ann/milk", "1")
+    for _ in range(2):
+        response = http_request(agent, "DELETE", "/v1/names/cart-of-ann", None, key)
+        assert response[::2] == (200, {"dropped": "cart-of-ann"})
+    assert http_request(agent, "POST", "/v1/erase", '{"name": "cart-of-ann"}')[2]["complete"]
+    files = [path for path in agent.directory.rglob("state*") if path.is_file()]
+    assert files
+    assert not [path for path in files if b"cart-of-ann" in path.read_bytes()]
+
+
 @pytest.mark.parametrize("query", ["key=%C3%BC", "key=x&more=%FF"])
 def test_idempotent_request_accepts_non_ascii_query(agent, query):
     for _ in range(2):
