@@ -81,6 +81,25 @@ def test_later_backup_lowers_the_rights_whoever_restores_it(tmp_path, restorer, 
     run(main, seed=1)
 
 
+def test_takeover_includes_a_counter_whose_deadline_it_extends(tmp_path):
+    async def main():
+        async with SimulatedCluster(1, seed=1) as primary:
+            node = primary["n0"]
+            node.bounded("stock").increment(50)
+            for name, ttl in [("earlier", 5), ("later", 900)]:
+                node.expire("stock", ttl)
+                await node.backup(tmp_path / name)
+        async with SimulatedCluster(1, seed=2) as standby:
+            node = standby["n0"]
+            await node.restore(tmp_path / "earlier")
+            await trio.sleep(6)
+            assert not node.names()
+            await node.restore(tmp_path / "later", take_rights=True)
+            assert node.bounded("stock").rights == 50
+
+    run(main, seed=1)
+
+
 def test_master_passes_the_rights_of_a_worker_to_the_next_worker():
     with BlockingNode(Config(name="master", bind="127.0.0.1:0")) as master:
         master._before_server_fork()
