@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 import pytest
 import trio
@@ -51,6 +52,47 @@ async def test_delayed_retry_does_not_undo_an_erasure():
         deliver()
         await trio.sleep(2)
         assert await caller.sharded("m").get("key") is None
+
+
+async def abandon_restore(cluster, path):
+    """Cancel a restore whose pushes of "key" get lost, and return the caller and these pushes."""
+    async with SimulatedCluster(nodes=1) as source:
+        await fill(source, {"key": "saved value"})
+        await source["n0"].backup(path)
+    await fill(cluster, {"other": 0})
+    holders = cluster["n0"].sharded("m").holders("key")
+    [caller] = [cluster[name] for name in cluster.names if name not in holders]
+    rpc = caller._runtime.peer.components.rpc
+    deliver = rpc._deliver
+    lost = []
+
+    def lose_pushes(recipient, frame):
+        if b"saved value" not in frame:
+            return deliver(recipient, frame)
+        lost.append(partial(deliver, recipient, frame))
+        scope.cancel()
+        return None
+
+    rpc._deliver = lose_pushes
+    with trio.CancelScope() as scope:
+        await caller.restore(path)
+    assert scope.cancelled_caught
+    return caller, lost
+
+
+@simulated
+async def test_delayed_push_of_a_cancelled_restore_does_not_undo_an_erasure(tmp_path):
+    async def deliver_late():
+        await trio.sleep(1.5)
+        caller._runtime.shard_calls.run(lambda _: pushes[0]())
+
+    async with SimulatedCluster(nodes=3) as cluster:
+        caller, pushes = await abandon_restore(cluster, tmp_path / "backup")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(deliver_late)
+            assert (await caller.erase("m", "key")).complete
+        await trio.sleep(10)
+        assert await caller.sharded("m").get_many(["key"]) == {}
 
 
 @pytest.mark.parametrize("next_value", [7, None], ids=["put", "delete"])
