@@ -121,6 +121,35 @@ def test_later_writes_neither_walk_nor_send_the_gaps(monkeypatch):
     assert joiner.statistics().bytes_received - before < 20 * 500
 
 
+def test_erasure_does_not_walk_the_gaps_for_each_key(monkeypatch):
+    store = new_store("survivor")
+    leave_gaps(store)
+    keys = list(store.entries)
+    store.remove(keys)
+    store.collector.declared_stable = store.context.copy()
+    walked = []
+    collected = []
+    subtract = ranges._subtract
+    collect_key = store.collector._collect_key
+
+    def record_walk(included, excluded):
+        result = subtract(included, excluded)
+        walked.append(len(result))
+        return result
+
+    def record_collection(key, stable):
+        collected.append(key)
+        collect_key(key, stable)
+
+    monkeypatch.setattr(ranges, "_subtract", record_walk)
+    monkeypatch.setattr(store.collector, "_collect_key", record_collection)
+    assert store.collector.collect_despite_gaps(set(keys).__contains__, (), may_collect=True)
+    assert not store.extra_contexts
+    assert "killed" not in store.log
+    assert sum(walked) < 10 * store.context.gap_count
+    assert len(collected) <= 2 * len(keys)
+
+
 def test_pushes_in_order_leave_no_extra_contexts(monkeypatch):
     monkeypatch.setattr(push_sender, "MAX_SLICE_DATAGRAMS", 1)
     net = VirtualNetwork()
