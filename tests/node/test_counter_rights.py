@@ -62,7 +62,7 @@ def test_later_backup_leaves_no_rights_beyond_the_value(tmp_path, sold, left, re
 
 @pytest.mark.parametrize("takes_again", [False, True])
 @pytest.mark.parametrize("restorer", ["n0", "n1"])
-def test_later_backup_lowers_the_rights_whoever_restores_it(tmp_path, restorer, takes_again):
+def test_later_backup_lowers_the_rights_from_any_member(tmp_path, restorer, takes_again):
     async def main():
         async with SimulatedCluster(1, seed=1) as lost:
             lost["n0"].bounded("stock").increment(100)
