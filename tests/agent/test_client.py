@@ -1,5 +1,7 @@
 """Tests for the HTTP client, using minimal servers that misbehave."""
 
+import copy
+import pickle
 import socket
 from itertools import islice
 from pathlib import Path
@@ -7,11 +9,13 @@ from pathlib import Path
 import pytest
 
 from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
+from coterie.agent.client_connections import UnixConnection
 from tests.agent.mock_servers import serve_once, url
 
 
-def http_response(body: bytes, status: str = "200 OK") -> bytes:
-    head = f"HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {len(body)}\r\n\r\n"
+def http_response(body: bytes, status: str = "200 OK", media_type: str = "text/plain") -> bytes:
+    head = f"HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {len(body)}\r\n"
+    head += f"Content-Type: {media_type}\r\n\r\n"
     return head.encode() + body
 
 
@@ -46,7 +50,7 @@ def test_non_http_response_raises_unreachable(garbage: bytes) -> None:
 def test_truncated_stream_raises_instead_of_ending(rest: bytes) -> None:
     """A client must be able to distinguish an agent that was killed from an agent that left."""
     head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
-    parts = [b": here\n\nda", b"ta: 1\n", b"\ndata: 2\n\n"]
+    parts = [b": here\n\nda", b"ta: 1\nid:\n", b"\ndata: 2\n\n"]
     body = b"".join(b"%x\r\n%s\r\n" % (len(part), part) for part in parts)
     with socket.create_server(("127.0.0.1", 0)) as listener, Client(url(listener)) as client:
         thread = serve_once(listener, head + body + b"0\r\n\r\n")
@@ -154,3 +158,88 @@ def test_assigned_agent_and_timeout_take_effect() -> None:
         thread = serve_once(listener, http_response(b"{}"))
         assert client.get("v1", "status") == {}
         thread.join()
+
+
+def error_for(response, call):
+    """Return the error that `call(client)` raises if the server sends `response`."""
+    with socket.create_server(("127.0.0.1", 0)) as listener, Client(url(listener)) as client:
+        thread = serve_once(listener, response)
+        with pytest.raises((AgentProblemError, AgentUnreachableError)) as caught:
+            call(client)
+        thread.join()
+    return caught.value
+
+
+@pytest.mark.parametrize(
+    ("status", "media_type", "body"),
+    [
+        ("502", "text/html", b"<html>"),
+        ("503", "text/html", b"<html>"),
+        ("503", "application/json", b'{"message": "no upstream"}'),
+        ("504", "application/problem+json", b'{"title": "Gateway Timeout"}'),
+    ],
+)
+@pytest.mark.parametrize(
+    ("call", "is_write"),
+    [
+        (lambda client: client.get("v1", "status"), False),
+        (lambda client: next(client.stream("v1", "events")), False),
+        (lambda client: next(client.hold("v1", "leaders", "a")), False),
+        (lambda client: next(client.download("v1", "backup")), False),
+        (lambda client: client.request("DELETE", "v1", "maps", "a"), True),
+        (lambda client: client.exchange(b"", "v1", "caches", "a"), True),
+    ],
+)
+def test_gateway_error_raises_unreachable(status, media_type, body, call, is_write):
+    error = error_for(http_response(body, status, media_type), call)
+    assert isinstance(error, AgentUnreachableError)
+    assert f"a proxy responded with HTTP status {status}" in str(error)
+    assert ("is unknown" in str(error)) == is_write
+
+
+def test_503_of_the_agent_remains_a_problem():
+    response = http_response(b'{"detail": "starting"}', "503", "application/problem+json")
+    error = error_for(response, lambda client: client.request("DELETE", "v1", "maps", "a"))
+    assert (error.status, str(error)) == (503, "starting")
+
+
+@pytest.mark.parametrize("status", ["301", "403", "413", "500"])
+def test_other_status_of_a_proxy_is_shown(status):
+    error = error_for(http_response(b"<html>", status), lambda client: client.get("v1", "status"))
+    assert isinstance(error, AgentUnreachableError)
+    assert f"responded with HTTP status {status}" in str(error)
+
+
+def test_path_segments_may_be_bytes():
+    with socket.create_server(("127.0.0.1", 0)) as listener, Client(url(listener)) as client:
+        thread = serve_once(listener, http_response(b'{"value": 1}'))
+        assert client.get("v1", b"maps", b"\xc3\xa9") == {"value": 1}
+        thread.join()
+
+
+@pytest.mark.parametrize("prefix", ["", "_"], ids=["0.1.0", "0.8.0"])
+def test_pickle_without_a_pool_loads(prefix):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        state = {f"{prefix}agent": url(listener), f"{prefix}timeout": 20.0, "_connection": None}
+        # The state follows the opcodes that create an empty client, and `b` applies it.
+        saved = b"ccoterie.agent.client\nClient\n)\x81" + pickle.dumps(state, 0)[:-1] + b"b."
+        thread = serve_once(listener, http_response(b'{"value": 1}'))
+        with pickle.loads(saved) as client:
+            assert (client.agent, client.timeout) == (url(listener), 20.0)
+            assert client.get("v1", "registers", "a") == {"value": 1}
+        thread.join()
+
+
+def test_pickled_unix_connection_is_found():
+    assert pickle.loads(b"ccoterie.agent.client\nUnixConnection\n.") is UnixConnection
+
+
+class NamedClient(Client):
+    __slots__ = ("name",)
+
+
+@pytest.mark.parametrize("duplicate", [copy.copy, lambda each: pickle.loads(pickle.dumps(each))])
+def test_copy_keeps_the_slots_of_a_subclass(duplicate):
+    client = NamedClient("unix:agent.sock")
+    client.name = "billing"
+    assert (duplicate(client).name, duplicate(client).agent) == ("billing", "unix:agent.sock")

@@ -45,6 +45,25 @@ if os.fork() == 0:
 sys.stdin.read()
 """
 
+GEVENT_PROGRAM = """
+import os, sys
+from gevent import monkey
+if sys.argv[2] == "parent":
+    monkey.patch_all()
+from coterie.agent.client import Client
+
+client = Client(sys.argv[1], timeout=30)
+client.get("v1", "status")
+if os.fork() == 0:
+    if sys.argv[2] == "child":
+        monkey.patch_all(ssl=False)
+    client.get("v1", "status")
+    client.close()
+    sys.exit(0)
+assert os.wait()[1] == 0
+client.get("v1", "status")
+"""
+
 
 def has_leader(agent, name):
     return http_request(agent, "GET", f"/v1/leaders/{name}")[0] == 200
@@ -65,6 +84,14 @@ def test_children_get_their_own_responses_and_neither_end_nor_prolong_a_hold(age
         assert has_leader(agent, "forks")
         parent.kill()
         until(lambda: not has_leader(agent, "forks"))
+
+
+@pytest.mark.needs_packages("gevent")
+@pytest.mark.parametrize("patcher", ["parent", "child"])
+def test_forked_client_works_under_gevent(agent, patcher):
+    command = [sys.executable, "-c", GEVENT_PROGRAM, agent.http, patcher]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
 
 
 def test_close_ends_a_hold_that_another_thread_reads(agent):
