@@ -11,7 +11,15 @@ from datetime import UTC, datetime
 from typing import Any
 
 from coterie.agent.client import DEFAULT_TIMEOUT, Client
-from coterie.cli.output import COLORS, colored, format_json, format_value, is_terminal, printable
+from coterie.cli.output import (
+    COLORS,
+    colored,
+    format_json,
+    format_value,
+    is_terminal,
+    print_error,
+    printable,
+)
 from coterie.cli.subcommands.common import (
     Subparsers,
     UsageError,
@@ -105,7 +113,16 @@ def run_query(args: argparse.Namespace) -> int:
     rows = [(reply["responder"], format_value(reply["payload"])) for reply in content["answers"]]
     rows += [(name, "-") for name in content["silent"]]
     show_table(args, content, ("NAME", "ANSWER"), rows)
-    return 0 if content["answers"] else 1
+    if content["answers"]:
+        return 0
+    if content["silent"]:
+        why = f"timed out after {args.timeout:g} s"
+    elif where:
+        why = "no member matches the filters and has a working handler"
+    else:
+        why = "no member has a working handler"
+    print_error(f"no answer to the query {args.topic!r} ({why})")
+    return 1
 
 
 def run_events(args: argparse.Namespace) -> int:

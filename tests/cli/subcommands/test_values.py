@@ -11,7 +11,7 @@ from coterie import BlockingNode, Config
 from coterie.agent import attach
 from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.applications import find_socket
-from coterie.cli.subcommands import map_import
+from coterie.cli.subcommands import map_import, values
 from tests.cli.running import run, run_failing, run_ok
 from tests.waiting import until
 
@@ -147,3 +147,34 @@ def test_counter_expires(node, embedded, capsys):
     assert node.ttl("hits") is None
     run_ok(capsys, "expire", "hits", "100ms")
     until(lambda: node.counter("hits").value == 0)
+
+
+def test_deep_file_is_refused_at_any_depth(node, capsys, tmp_path):
+    """At one depth, the file can still be parsed, but its value cannot be encoded."""
+    file = tmp_path / "deep.json"
+    limit = sys.getrecursionlimit()
+    for depth in range(limit - 100, limit):
+        file.write_text('{"a": ' + "[" * depth + "]" * depth + "}")
+        run_failing(capsys, 2, "map", "update", "deep", "--file", str(file))
+
+
+def test_lack_of_memory_is_reported_in_one_line(capsys, monkeypatch):
+    def read(*_):
+        raise MemoryError
+
+    monkeypatch.setattr(values.JsonFile, "_read", read)
+    assert "out of memory" in run_failing(capsys, 1, "map", "update", "large", "--file", "-")
+
+
+@pytest.mark.parametrize(
+    ("words", "reason"),
+    [
+        ("laod", "'laod' (no member has a working handler)"),
+        ("load --where role=wbe", "no member matches"),
+        ("load --node nobody", "no member matches"),
+    ],
+)
+def test_query_without_answers_gives_a_reason(node, capsys, words, reason):
+    node.answer("load", lambda _: 1)
+    assert run("query", *words.split()) == 1
+    assert reason in capsys.readouterr().err
