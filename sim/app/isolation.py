@@ -43,6 +43,10 @@ def application_code(loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
     """Isolate the block, and run it as code in `loop`, or as code in a worker thread if None."""
     outer_state = _state.is_isolated, _state.default_loop, sniffio.thread_local.name
     outer_loop = asyncio._get_running_loop()
+    # From Python 3.14 on, a thread has one current task, instead of one for each loop.
+    outer_task = None if outer_loop in (None, loop) else asyncio.current_task(outer_loop)
+    if outer_task is not None:
+        asyncio._leave_task(outer_task.get_loop(), outer_task)
     _state.is_isolated = True
     _state.default_loop = loop
     sniffio.thread_local.name = None if loop is None else "asyncio"
@@ -51,6 +55,8 @@ def application_code(loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
         yield
     finally:
         asyncio._set_running_loop(outer_loop)
+        if outer_task is not None:
+            asyncio._enter_task(outer_task.get_loop(), outer_task)
         _state.is_isolated, _state.default_loop, sniffio.thread_local.name = outer_state
 
 

@@ -1,7 +1,8 @@
-"""Ends a run when a signal handler raises, as those of Ctrl-C and pytest-timeout do.
+"""Ends a run when an outer signal handler raises, as those of Ctrl-C and pytest-timeout do.
 
 The exception alone is not enough: trio only logs it in an instrument, asyncio stores it in a task,
-and the application may catch it.
+and the application may catch it. Only the handlers from before the run are watched. A handler that
+the simulated code installs is part of that code, which may catch the handler's exception.
 """
 
 from __future__ import annotations
@@ -30,23 +31,27 @@ class Signals:
         self.error: BaseException | None = None
         """The first exception from a handler. The run cancels its tasks once this is set."""
         self._set_handler = signal.signal
+        self._outer_handlers: dict[int, Any] = {}
+        """The handlers from before the run, by signal number."""
         self._ended = threading.Event()
         self._repeater: threading.Thread | None = None
         self._is_overdue = False
 
     @contextmanager
     def watched(self) -> Iterator[None]:
-        """Replace the outcome of the block with the first exception from a signal handler."""
+        """Replace the outcome of the block with the first exception from an outer handler."""
         if threading.current_thread() is not threading.main_thread():
             yield
             return
         try:
-            for number, handler in _list_handlers():
-                self._wrap(number, handler)
-            with replaced(signal, "signal", self._wrap):
+            self._outer_handlers = dict(_list_handlers())
+            for number, handler in self._outer_handlers.items():
+                self._set_handler(number, partial(self._on_signal, handler))
+            with replaced(signal, "signal", self._install):
                 yield
         finally:
             self._ended.set()
+            self._outer_handlers.clear()
             if self._repeater is not None:
                 self._repeater.join()
             for number, handler in _list_handlers():
@@ -54,9 +59,13 @@ class Signals:
             if self.error is not None:
                 raise self.error from None
 
-    def _wrap(self, signalnum: int, handler: Any) -> Any:
-        if callable(handler) and not self._ended.is_set():
-            handler = partial(self._on_signal, self._unwrap(handler))
+    def _install(self, signalnum: int, handler: Any) -> Any:
+        """Install a handler for the simulated code, which may be restoring an outer handler."""
+        if handler is self._unwrap(signal.getsignal(signalnum)):
+            # The code installs its own handler again, which an earlier run may have left behind.
+            self._outer_handlers.pop(signalnum, None)
+        elif callable(handler) and handler is self._outer_handlers.get(signalnum):
+            handler = partial(self._on_signal, handler)
         return self._unwrap(self._set_handler(signalnum, handler))
 
     def _unwrap(self, handler: Any) -> Any:

@@ -83,6 +83,8 @@ class World:
         self.clock = MockClock(autojump_threshold=0)
         self.real_functions: list[str] = []
         """The functions that do not follow the simulation in this run."""
+        self.stall_error: SimTimeout | None = None
+        """The error of code that has blocked beyond the limit, which its node may not pass on."""
         self._seed = seed
         self._limit = 0.0
         self._pid: int | None = None
@@ -181,10 +183,11 @@ class World:
     def stall(self, seconds: float) -> None:
         """Advance the clock while no task can run."""
         if self.clock.current_time() > self._limit:
-            raise SimTimeout(
+            self.stall_error = SimTimeout(
                 f"the code still blocks after {self._limit:g} virtual seconds;"
                 ' try: await a sleep, or pass backend="blocking"'
             )
+            raise self.stall_error
         self.clock.jump(seconds)
 
     # The simulated functions, under their names in `time` and `os`.

@@ -5,6 +5,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -286,3 +287,33 @@ def test_trace_does_not_depend_on_the_speed_of_the_host(monkeypatch):
         monkeypatch.setattr("coterie.node.concurrency.node_lock.monotonic", lambda t=real_time: t)
         hashes.add(run(main, seed=1, backend="asyncio").trace_hash)
     assert len(hashes) == 1
+
+
+def test_run_works_inside_a_task():
+    """A notebook runs its cells in a task, which Python 3.14 records for the whole thread."""
+
+    async def main():
+        await asyncio.sleep(60)
+        return asyncio.current_task()
+
+    async def cell():
+        task = asyncio.current_task()
+        assert run(main, backend="asyncio").value not in (task, None)
+        assert asyncio.current_task() is task
+        await asyncio.sleep(0)
+
+    asyncio.run(cell())
+
+
+@pytest.mark.parametrize("library", [asyncio, trio])
+def test_endless_plain_program_is_told_to_use_the_blocking_backend(library):
+    def program(_):
+        while True:
+            time.sleep(60)
+
+    async def main():
+        async with SimulatedCluster(2, program=program):
+            await library.sleep(1)
+
+    with pytest.raises(SimTimeout, match='pass backend="blocking"'):
+        run(main, backend=library.__name__)

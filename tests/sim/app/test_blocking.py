@@ -375,3 +375,35 @@ def test_timer_that_a_thread_of_the_program_starts_is_reported():
             simulate(program)
     finally:
         timer.cancel()
+
+
+def test_program_gets_the_result_of_an_outer_batching_thread():
+    jobs = queue.Queue()
+    results = []
+
+    def write_batch():
+        job = jobs.get()
+        with suppress(queue.Empty):
+            jobs.get(timeout=0.5)
+        job.set_result("saved")
+
+    def program(_):
+        jobs.put(job := futures.Future())
+        results.append(job.result(timeout=5))
+
+    threading.Thread(target=write_batch, daemon=True).start()
+    simulate(program)
+    assert results == ["saved"]
+
+
+def test_hosts_submit_to_thread_pools_at_the_same_moment():
+    results = []
+
+    def program(_):
+        with futures.ThreadPoolExecutor() as pool:
+            for _ in range(3):
+                time.sleep(1)
+                results.extend(pool.map(time.sleep, [0.01, 0.01]))
+
+    simulate(program, nodes=3)
+    assert len(results) == 18
