@@ -14,6 +14,9 @@ from typing import NamedTuple
 
 from coterie.crdt.core.locks import RLock
 
+_all_waiters: set[asyncio.Future[None]] = set()
+"""Keeps the waiting tasks alive, even if nothing else refers to them or to their channel layer."""
+
 
 class QueuedMessage(NamedTuple):
     """An encoded message and its expiry time on the monotonic clock."""
@@ -90,8 +93,10 @@ class Mailboxes:
                 return
             box.waiters.append(waiter)
         try:
+            _all_waiters.add(waiter)
             await waiter
         finally:
+            _all_waiters.discard(waiter)
             with self._lock:
                 if waiter in box.waiters:
                     box.waiters.remove(waiter)
