@@ -155,9 +155,8 @@ class CallerCommits:
             self._lock.call_soon(self._start_catching_up)
 
     def _start_catching_up(self) -> None:
-        # Without a nursery, the node is stopping, and its last commit syncs everything.
-        if (nursery := self._messaging.nursery) is not None:
-            nursery.start_soon(self._catch_up)
+        # A node that is stopping starts no task, and its last commit syncs everything.
+        self._messaging.start_task(self._catch_up)
 
     async def _catch_up(self) -> None:
         while True:
