@@ -17,7 +17,7 @@ Reference: Almeida, Shoker, Baquero, "Delta state replicated data types" (2018),
 from __future__ import annotations
 
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
-from typing import Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from coterie.crdt.core.keys import decode_key, encode_component, encode_key
 from coterie.crdt.core.mutation_lock import value_mutator
@@ -96,6 +96,15 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
         if not leaf_keys:
             raise KeyError(key)
         return self._change(*self._kernel.plan_removal(leaf_keys))
+
+    # A type checker that saw this method would accept the assignment.
+    if not TYPE_CHECKING:
+
+        def __setitem__(self, key: Key, value: object) -> None:
+            raise TypeError(
+                f"cannot assign to key {key!r} of an ormap, whose entries are replicated values;"
+                " try: call register(key).set(value), or use a map"
+            )
 
     def __delitem__(self, key: Key) -> None:
         self.delete(key)

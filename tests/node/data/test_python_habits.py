@@ -3,6 +3,7 @@
 import copy
 import operator
 from collections.abc import MutableMapping, MutableSet
+from dataclasses import replace
 from enum import Enum, IntEnum, StrEnum
 from types import MappingProxyType
 from typing import NamedTuple
@@ -256,3 +257,20 @@ def test_repr_names_nodes_and_sharded_maps(node):
 def test_completion_offers_only_current_names(node):
     assert {"Config", "BlockingNode"} <= {*dir(coterie)}
     assert {"increment", "forget", "stands"} & {*dir(node.counter("c"))} == {"increment"}
+
+
+def test_members_and_instances_compare_and_hash_without_round_trip_times():
+    with BlockingNode(config("a", tags={"role": "web"})) as node:
+        node.services.register("web", port=80, meta={"version": "1"})
+        [member] = node.members()
+        [instance] = node.services.healthy("web")
+    slower = replace(member, rtt=0.5)
+    assert {member} == {slower}
+    assert {instance} == {replace(instance, member=slower)}
+    assert len({member, replace(member, tags={}), replace(member, state="suspect")}) == 3
+    assert len({instance, replace(instance, meta={})}) == 2
+
+
+def test_assignment_to_an_ormap_explains_the_alternative():
+    with BlockingNode(config("a")) as node, pytest.raises(TypeError, match=r"try: call register"):
+        node.ormap("carts")["ann"] = 1
