@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container
+from collections.abc import Callable, Collection, Container
 from contextlib import suppress
 from enum import Enum
 from sys import _getframe
-from typing import Any
-from warnings import warn
+from typing import Any, ClassVar
+from warnings import warn_explicit
 
 LIBRARY_MODULES = ("coterie.", "coterie_pytest", "collections.abc", "_collections_abc")
 """A warning skips the frames of these modules. `Mapping.get` calls `__getitem__`, for example."""
@@ -20,14 +20,38 @@ class UsageWarning(UserWarning):
     """A call does not do what it appears to do. The message has the remedy."""
 
 
+class PendingWarning:
+    """A warning that points to the application's current line, and that can be issued later."""
+
+    intercept: ClassVar[Callable[[PendingWarning], bool]] = lambda _: False
+    """Takes over a warning, and returns True, if the calling thread holds a node's lock.
+
+    `node/concurrency/node_lock.py` replaces this function.
+    """
+
+    def __init__(self, message: str, category: type[Warning] = UsageWarning) -> None:
+        frame = _getframe(1)
+        while frame.f_back and frame.f_globals.get("__name__", "").startswith(LIBRARY_MODULES):
+            frame = frame.f_back
+        self.message = message
+        self.category = category
+        self.module = frame.f_globals.get("__name__", "<string>")
+        self.line = frame.f_lineno
+        self._filename = frame.f_code.co_filename
+        self._globals = frame.f_globals
+
+    def issue(self) -> None:
+        """Issue the warning as `warnings.warn` would have at the application's line."""
+        if not PendingWarning.intercept(self):
+            shown = self._globals.setdefault("__warningregistry__", {})
+            warn_explicit(
+                self.message, self.category, self._filename, self.line, self.module, shown
+            )
+
+
 def warn_at_caller(message: str, category: type[Warning] = UsageWarning) -> None:
     """Issue a warning that points to the application's line."""
-    frame = _getframe()
-    level = 1
-    while frame.f_back and frame.f_globals.get("__name__", "").startswith(LIBRARY_MODULES):
-        frame = frame.f_back
-        level += 1
-    warn(message, category, stacklevel=level)
+    PendingWarning(message, category).issue()
 
 
 # The checks below suppress every error of their own reads, because the checked call has none.

@@ -7,6 +7,7 @@ looked up at import, and each function says what happens if its part is missing.
 
 from __future__ import annotations
 
+import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -29,6 +30,11 @@ the lock and setting the variable. This is a `methodcaller` because every write 
 def is_awaiting_notification(condition: Any, waiter: object) -> bool:
     """Return whether the lock `waiter` of a `threading.Condition` has yet to be notified."""
     return waiter in condition._waiters
+
+
+def warning_filters() -> Any:
+    """Return the current context's warning filters, or the global filters before Python 3.14."""
+    return getattr(warnings, "_get_filters", lambda: warnings.filters)()
 
 
 def protect_weakref_callbacks() -> None:

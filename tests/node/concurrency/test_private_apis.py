@@ -4,6 +4,7 @@ import ssl
 import subprocess
 import sys
 import threading
+import warnings
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from weakref import WeakSet, WeakValueDictionary
@@ -156,3 +157,9 @@ def test_simulation_fails_at_the_start_without_the_run_queue(monkeypatch):
     private_apis.trio._core._run.GLOBAL_RUN_CONTEXT = SimpleNamespace(runner=SimpleNamespace())
     with pytest.raises(SimError, match="runq"):
         app.run(trio.sleep, 1)
+
+
+def test_warning_filters_are_those_of_the_current_context():
+    assert hasattr(warnings, "_get_filters") == (sys.version_info >= (3, 14))
+    with warnings.catch_warnings(action="ignore", category=BytesWarning):
+        assert private_apis.warning_filters()[0] == ("ignore", None, BytesWarning, None, 0)
