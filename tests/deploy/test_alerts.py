@@ -118,6 +118,19 @@ def test_each_alert_fires_only_for_its_own_cause(tmp_path):
     run_promtool(tmp_path, [*cases, constant])
 
 
+@needs_promtool
+def test_new_member_has_time_to_converge(tmp_path):
+    case = firing(None, {"coterie_store_writes_total": "9x60", "coterie_data_losses": "0x60"})
+    new_member = series("coterie_converged", "_x20 0x39")
+    new_member["series"] = new_member["series"].replace('"a"', '"new"')
+    case["input_series"].append(new_member)
+    case["promql_expr_test"] = [
+        *(expect_firing(minute, "alertname", []) for minute in (20, 21, 26, 34)),
+        expect_firing(35, "alertname", ["CoterieDataDiffers"]),
+    ]
+    run_promtool(tmp_path, [case])
+
+
 def run_promtool(tmp_path, cases):
     test = {"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": cases}
     # JSON is valid YAML.
