@@ -469,3 +469,12 @@ def test_arbitrary_name_yields_records_or_nxdomain(parts, top, kind):
     with suppress(dns_zone.NameNotFoundError):
         found = dns_zone.Zone(FakeNode(), "dc1").find(name, dns.rdatatype.from_text(kind))
         assert isinstance(found, list)
+
+
+async def test_question_of_another_class_is_refused():
+    async with discovery_agent() as agent:
+        register(agent)
+        assert await record_strings(agent, "web.service.consul")
+        query = dns.message.make_query("web.service.consul", "A", "CH")
+        reply = await dns.asyncquery.udp(query, agent.dns.host, port=agent.dns.port, timeout=10)
+        assert (reply.rcode(), reply.answer) == (dns.rcode.REFUSED, [])

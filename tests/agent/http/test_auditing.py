@@ -111,3 +111,20 @@ async def test_grpc_and_consul_changes_are_audited(tmp_path):
                 latest_records([log], name, None, 9)
     finally:
         get_audit_log(log).close()
+
+
+async def test_dry_run_is_not_recorded_as_a_write(tmp_path):
+    log = tmp_path / "audit.log"
+
+    def use(agent):
+        for dry_run in "true", "false":
+            agent.request("PUT", "v1", "maps", "m", body="{}", query={"dry_run": dry_run})
+        records = agent.get("v1", "audit")["records"]
+        assert [record["do"] for record in records] == ["dry-run put", "put"]
+
+    try:
+        async with served(audit=log) as address:
+            with Client(f"http://{address}") as agent:
+                await trio.to_thread.run_sync(use, agent)
+    finally:
+        get_audit_log(log).close()
