@@ -751,3 +751,34 @@ async def test_catalog_read_waits_for_initial_sync(monkeypatch):
         async with Node(Config(name="b", bind="127.0.0.1:0", join=[str(agent.node.address)])) as b:
             b.services.register("db")
             assert await agent.get("catalog/services") == {"db": [], "web": ["x", "y"]}
+
+
+@pytest.mark.parametrize("query", ["recurse", "keys"])
+async def test_list_reveals_a_deletion_after_a_restart(tmp_path, query):
+    async with discovery_agent(data_dir=tmp_path) as agent:
+        await agent.put("kv/app/old", 1)
+        await agent.put("kv/app/new", 1)
+        first = await agent.http_request("GET", f"kv/app/?{query}")
+    async with discovery_agent(data_dir=tmp_path) as agent:
+        await agent.http_request("DELETE", "kv/app/old")
+        with trio.fail_after(30):
+            second = await agent.http_request("GET", f"kv/app/?{query}&index={first.index}")
+        assert (len(second.value), second.index > first.index) == (1, True)
+
+
+async def test_list_blocks_a_client_that_sends_the_highest_modify_index():
+    async with discovery_agent() as agent:
+        await agent.put("kv/app/old", 1)
+        await agent.put("kv/app/new", 1)
+        index = max(row["ModifyIndex"] for row in await agent.get("kv/app/?recurse"))
+        target = f"kv/app/?recurse&index={index}"
+        with trio.fail_after(30):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(agent.get, target)
+                await eventually(count_blocked_queries)
+                await agent.http_request("DELETE", "kv/app/old")
+            # The index also blocks after the deletion, which has not changed it.
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(agent.get, target)
+                await eventually(count_blocked_queries)
+                await agent.put("kv/app/next", 1)
