@@ -2,8 +2,9 @@
 
 from tests.agent.listeners import discovery_agent
 
-RESTRICTIONS = "dry_run dry-run=1 DryRun=true prefix=x prefx=x keys kye=x limit=1 filter=x where=a"
-RESTRICTIONS += " only=x after=x pattern=x where.tags=x"
+ITEM_RESTRICTIONS = "dry_run dry-run=1 DryRun=true filter=x where=a where.tags=x".split()
+SELECTORS = "prefix=x prefx=x limit=1 only=x after=x pattern=x".split()
+"""The parameters that cannot narrow the deletion of one item."""
 
 CLIENT_PARAMS = (
     "dc=dc1&token=t&ns=default&namespace=default&partition=default&stale&wait=1s&index=0&pretty"
@@ -38,12 +39,26 @@ async def test_restrictions_are_refused_and_other_parameters_are_accepted():
             ("PUT", "event/fire/deploy?", "event/list"),
         ):
             before = await agent.get(listing)
-            for restriction in RESTRICTIONS.split():
+            is_item = target.startswith(("kv/a", "agent/"))
+            others = [] if is_item else [*SELECTORS, "keys", "kye=x"]
+            for restriction in ITEM_RESTRICTIONS + others:
                 reply = await agent.http_request(method, target + restriction)
                 assert reply.status == 400, (target, restriction)
             if listing != "event/list":
                 assert (await agent.http_request(method, target, '{"dry_run": true}')).status == 400
             assert await agent.get(listing) == before
-            reply = await agent.http_request(method, target + CLIENT_PARAMS)
+            accepted = "&".join([CLIENT_PARAMS, *SELECTORS]) if is_item else CLIENT_PARAMS
+            reply = await agent.http_request(method, target + accepted)
             assert reply.status == 200, reply.body
             assert await agent.get(listing) != before
+
+
+async def test_selector_may_repeat_the_path_but_not_contradict_it():
+    async with discovery_agent() as agent:
+        for target, status in {
+            "a?key=a": 200,
+            "a?key=b": 400,
+            "a?recurse&prefix=a": 200,
+            "a?recurse&key=a": 400,
+        }.items():
+            assert (await agent.http_request("DELETE", f"kv/{target}")).status == status, target

@@ -22,6 +22,11 @@ HARMLESS_POSTS = """counters/x gcounters/x bounded/x bounded/x/transfer verify k
 presence/x/x leaders/x limits/x/x caches/x login""".split()
 """The POST routes that remove nothing. A new POST route counts as destructive."""
 
+ITEMS = """counters/x counters/x/reset gcounters/x bounded/x flags/x registers/x mvregisters/x
+sets/x/x maps/x/x sharded/x/x services/x/x services/x/x/maintenance presence/x/x leaders/x/x
+tags/x checks/x keys/x members/x/force-leave""".split()
+"""The destructive routes that affect one item. A new route counts as affecting a collection."""
+
 MISSPELLINGS = "keys keys[] Key kye prefx PREFIX limt nmae where.tags names tags patterns".split()
 
 
@@ -50,13 +55,15 @@ def test_destructive_routes_refuse_the_selectors_of_other_routes(agent, routes):
     selectors = set(MISSPELLINGS).union(*public, ["element"]).difference(NOT_SELECTORS)
     for method, path, query, operation in routes:
         if method == "DELETE" or (method == "POST" and path[4:] not in HARMLESS_POSTS):
-            for name in selectors - query:
+            is_item = path[4:] in ITEMS
+            for name in {"cas", "where", "filtre"} if is_item else selectors - query:
                 # A single name, key or element may become a path segment.
                 assert_refused(agent, method, f"{path}?{name}=a&{name}=b")
                 if name not in ("name", "key", "element"):
                     assert_refused(agent, method, f"{path}?{name}=a")
             if "requestBody" not in operation:
-                for body in '["a"]', "[]", '"a"', '{"keys": ["a"]}', "dry_run=true":
+                selections = () if is_item else ('["a"]', "[]", '"a"', '{"keys": ["a"]}')
+                for body in *selections, "dry_run=true":
                     assert_refused(agent, method, path, body)
 
 
@@ -77,6 +84,16 @@ def test_writes_refuse_a_dry_run_that_they_do_not_support(agent, routes):
         ("DELETE", "/v1/maps/?key=kept", None),
         ("DELETE", "/v1/maps/kept?key=ann&element=bob", None),
         ("DELETE", "/v1/maps/kept", '{"ann": 1}'),
+        ("DELETE", "/v1/maps/kept/ann?key=bob", None),
+        ("DELETE", "/v1/maps/kept/ann?path=a", None),
+        ("DELETE", "/v1/names/kept", '{"ann": 1}'),
+        ("DELETE", "/v1/services/web/a?id=b", None),
+        ("DELETE", "/v1/presence/t/e?id=a&id=b", None),
+        ("DELETE", "/v1/tags/role?member=other", None),
+        ("POST", "/v1/erase?key=ann", '{"name": "kept", "key": null}'),
+        ("POST", "/v1/broadcast?topic=a", '{"topic": "b"}'),
+        ("POST", "/v1/broadcast?service=a", '{"topic": "a"}'),
+        ("POST", "/v1/ormaps/o?prefix=a", '[{"path": ["a"], "delete": true}]'),
         ("PUT", "/v1/maps/kept/ann?TTL=1", "5"),
     ],
 )
@@ -97,6 +114,53 @@ def test_parameters_that_only_resemble_a_restriction_are_accepted(agent):
     ok(agent, "GET", "/v1/services?etag=1&stage=test")
     ok(agent, "DELETE", "/v1/maintenance?time=1&dry_run=no&case=1")
     ok(agent, "POST", "/v1/erase?repo=a&port=1", '{"name": "absent"}')
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("/v1/services/one/a", '{"port": 80, "tags": ["blue"]}'),
+        ("/v1/checks/one", '{"name": "disk", "ttl": "1h"}'),
+        ("/v1/maps/users/7", '{"id": 7, "name": "Ann"}'),
+        ("/v1/maps/users/7", "[]"),
+        ("/v1/sharded/one/7", "1"),
+        ("/v1/registers/one", '{"id": 7, "keys": []}'),
+        ("/v1/flags/one-flag", "true"),
+    ],
+)
+def test_deletion_of_one_item_accepts_labels_and_the_body_of_its_put(agent, path, body):
+    ok(agent, "PUT", path, body)
+    ok(agent, "DELETE", f"{path}?service=billing&limit=1&tag=blue", body)
+
+
+def test_selectors_that_cannot_narrow_a_request_are_accepted(agent):
+    change = '{"path": ["ann", "milk"], "increment": 1}'
+    ok(agent, "PUT", "/v1/maps/repeated", '{"a": 1, "b": 2, "c": 3}')
+    for method, target, body in [
+        ("POST", "/v1/ormaps/labeled?service=billing", change),
+        ("DELETE", "/v1/ormaps/labeled/ann/milk", change),
+        ("POST", "/v1/broadcast?topic=t", '{"topic": "t"}'),
+        ("POST", "/v1/erase?name=repeated&key=a&prefix=false",
+            '{"name": "repeated", "key": "a", "prefix": false}'),
+        ("DELETE", "/v1/maps/repeated/b?name=repeated&key=b", None),
+        ("DELETE", "/v1/maps/repeated?retry=1&task=1&stats=1&status=1", '{"name": "repeated"}'),
+    ]:  # fmt: skip
+        ok(agent, method, target, body)
+    assert request_value(agent, "GET", "/v1/maps/repeated") == {}
+
+
+def test_name_in_the_query_may_equal_the_id_of_an_instance(agent):
+    ok(agent, "PUT", "/v1/services/same/same", "{}")
+    ok(agent, "PUT", "/v1/services/same/maintenance?name=same", '{"reason": "repair"}')
+    (instance,) = ok(agent, "GET", "/v1/services/same")["instances"]
+    assert instance["maintenance"] == "repair"
+    ok(agent, "DELETE", "/v1/services/same/same?name=same&id=same")
+
+
+def test_expiry_of_a_sharded_map_is_refused_with_the_reason(agent):
+    ok(agent, "PUT", "/v1/sharded/lasting/k", "1")
+    reply = http_request(agent, "POST", "/v1/names/lasting/expire", '{"ttl": 1}')
+    assert "sharded map 'lasting' cannot expire" in assert_problem(reply, 404)["detail"]
 
 
 def test_dry_run_validates_the_ttl(agent):
