@@ -1,6 +1,7 @@
 """Tests for retries of requests that have an ``Idempotency-Key``."""
 
 import json
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -14,6 +15,8 @@ from coterie.agent.http.requests.problems import Problem
 from coterie.cli.demo.cluster import Agent
 from coterie.node import Config, Node
 from tests.agent.http.calling import assert_problem, http_request, request_value
+from tests.agent.http.served import ok
+from tests.urls import urlopen
 from tests.waiting import until
 
 ORDER = {"Idempotency-Key": "order-17"}
@@ -173,3 +176,67 @@ def test_idempotent_request_accepts_non_ascii_query(agent, query):
             agent, "PUT", f"/v1/maps/texts?{query}", "1", {"Idempotency-Key": query}
         )
         assert response[::2] == (200, {"value": 1})
+
+
+def test_broadcast_retried_at_different_agent_is_not_sent_again(agents):
+    first, second = agents
+
+    def send(agent, payload):
+        body = json.dumps({"topic": "deploy", "payload": payload})
+        reply = http_request(agent, "POST", "/v1/broadcast", body, {"Idempotency-Key": payload})
+        assert reply[::2] == (200, {"topic": "deploy"})
+
+    with urlopen(f"{second.http}/v1/broadcasts?topic=deploy", timeout=30) as response:
+        events = (json.loads(line[6:]) for line in response if line.startswith(b"data: "))
+        send(first, "v2")
+        assert next(events)["payload"] == "v2"
+        ok(first, "PUT", "/v1/flags/replicated?acks=all&timeout=9s", "true")
+        send(second, "v2")
+        send(second, "end")
+        assert next(events)["payload"] == "end"
+
+
+SAMPLE_BODIES = (
+    None,
+    "{}",
+    "true",
+    '["x"]',
+    '{"increment": 1}',
+    '{"amount": 1, "to": "%s"}',
+    '{"path": ["x"], "increment": 1}',
+    '{"ttl": 1000}',
+    '{"topic": "x", "timeout": 0.01}',
+    '{"topic": "x"}',
+    '{"name": "x"}',
+)
+
+
+def test_manual_lists_the_routes_that_honor_each_option(diskless):
+    """A route honors an option if it objects to an unacceptable value for some valid body."""
+    manual = (Path(__file__).parents[4] / "docs/reference/http.md").read_text("utf-8")
+    table = manual.partition("| Writes under `/v1/`")[2].partition("\n\n")[0]
+    rows = [line.strip("| ").split(" | ") for line in table.splitlines()[2:]]
+    documented = {name: row[1:] for row in rows for name in re.findall(r"`(\w+)`", row[0])}
+
+    def treatment(method, target, option, headers):
+        for sample in SAMPLE_BODIES:
+            body = sample and sample.replace("%s", diskless.name)
+            status, _, content = http_request(diskless, method, target, body, headers)
+            if status in (400, 412) and option in content["detail"]:
+                is_refused = re.search("do not support|unknown query", content["detail"])
+                return "`400`" if is_refused else "Honored"
+        return "Ignored"
+
+    for path, methods in ok(diskless, "GET", "/openapi.json")["paths"].items():
+        for method in map(str.upper, methods.keys() - {"get"}):
+            resource = path.split("/")[2]
+            # These requests would stop the agent or never end.
+            if resource == "leave" or (method == "POST" and resource in ("presence", "leaders")):
+                continue
+            target = re.sub("{.*?}", f"probe-{resource}", path)
+            target += "?rate=5&per=1s" if resource == "limits" else "?"
+            assert [
+                treatment(method, f"{target}&acks=banana", "acks", {}),
+                treatment(method, target, "Idempotency-Key", {"Idempotency-Key": ""}),
+                treatment(method, target, "If-Match", {"If-Match": '"other"'}),
+            ] == documented.get(resource, rows[-1][1:]), (method, path)
