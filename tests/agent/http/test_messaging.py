@@ -108,7 +108,8 @@ def test_invalid_broadcast_or_query_returns_400(
 def test_query_without_responders_returns_immediately(agents: list[Agent]) -> None:
     assert post(agents[0], "query", topic="load", timeout=60) == {"answers": [], "silent": []}
     done = coterie(agents[0], "query", "load", "--where", "role=web", "--node", "one")
-    assert (done.returncode, done.stdout, done.stderr) == (1, "NAME  ANSWER\n", "")
+    assert (done.returncode, done.stdout) == (1, "NAME  ANSWER\n")
+    assert done.stderr.startswith("coterie: no answer to the query 'load'")
 
 
 def test_events_command_streams_only_membership_events(agents: list[Agent]) -> None:
