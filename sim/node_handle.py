@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from coterie.crdt import NamedValues, Replicated
+from coterie.crdt.core.unentered import warns_unless_entered
 from coterie.gossip import (
     Peer,
     QueryAnswered,
@@ -98,6 +99,7 @@ class Handle(NamedValues):
         """Return the type of each value at this node whose name starts with `prefix`."""
         return self._peer().names(prefix)
 
+    @warns_unless_entered
     @contextmanager
     def batch(self) -> Iterator[None]:
         """Make the changes in a `with` block atomic.

@@ -16,6 +16,7 @@ import pytest
 
 from coterie import AsyncioNode, BlockingNode, Node
 from coterie.crdt import HybridClock, PNCounter, Store, UsageWarning
+from coterie.sim import Simulation
 from coterie.sim.app import SimulatedCluster, run
 from tests.node.threaded_nodes import config
 
@@ -45,6 +46,11 @@ def test_store():
     write()
     del write
     assert store.open("c", PNCounter).value == 2
+
+
+def test_simulated_member():
+    node = Simulation(nodes=1, seed=1)["n0"]
+    check_warns(lambda: node.batch(), "batch", "with")
 
 
 def test_blocking_node():
