@@ -139,6 +139,8 @@ def test_selectors_that_cannot_narrow_a_request_are_accepted(agent):
     for method, target, body in [
         ("POST", "/v1/ormaps/labeled?service=billing", change),
         ("DELETE", "/v1/ormaps/labeled/ann/milk", change),
+        ("PUT", "/v1/registers/named", "1"),
+        ("DELETE", "/v1/registers/named?name=named", None),
         ("POST", "/v1/broadcast?topic=t", '{"topic": "t"}'),
         ("POST", "/v1/erase?name=repeated&key=a&prefix=false",
             '{"name": "repeated", "key": "a", "prefix": false}'),
