@@ -8,7 +8,7 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
@@ -17,7 +17,9 @@ from unittest.mock import patch
 
 import trio
 
+from coterie.bench.past_starts import add_past_starts
 from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.persistence import Persistence
 from coterie.node.errors import leaf_exceptions
 from coterie.sim.app import run
 from coterie.sim.app.pauses import current_process
@@ -36,6 +38,11 @@ OPERATIONS_PER_HISTORY = (1, 1, 2)
 
 FULL_SIZE_EVERY = 10
 """One history in this many has more members, and the product's own thresholds."""
+
+AGED_EVERY = 6
+"""One history in this many begins after `PAST_STARTS` earlier processes."""
+
+PAST_STARTS = 1000
 
 Play = Callable[[Timeline, Clients], Awaitable[None]]
 
@@ -64,6 +71,8 @@ def run_history(seed: int, operations: Sequence[str] = (), **setup: object) -> H
     """Run the history `seed`. `operations` and `setup` override what the seed would choose."""
     random = Random(f"deployment {seed}")
     drawn = Setup.draw(random, is_small=seed % FULL_SIZE_EVERY != FULL_SIZE_EVERY - 1)
+    if seed % AGED_EVERY == AGED_EVERY - 1:
+        drawn = replace(drawn, past_starts=PAST_STARTS)
     history = History(seed, replace(drawn, **setup))
 
     async def play(timeline: Timeline, clients: Clients) -> None:
@@ -162,7 +171,24 @@ def _patch_product(history: History, extra_thresholds: dict[str, object]) -> Ite
     with ExitStack() as patches:
         for name, value in replacements.items():
             patches.enter_context(patch(f"coterie.{name}", value))
+        if history.setup.past_starts:
+            patches.enter_context(_age_first_store(history.setup.past_starts))
         yield
+
+
+def _age_first_store(past_starts: int) -> AbstractContextManager[object]:
+    """Give the first member a history, which the other members must then fetch."""
+    load_into = Persistence.load_into
+    is_first = True
+
+    def load_and_age(persistence, store):
+        nonlocal is_first
+        load_into(persistence, store)
+        if is_first:
+            is_first = False
+            add_past_starts(store, past_starts)
+
+    return patch.object(Persistence, "load_into", load_and_age)
 
 
 def _with_origin(error: BaseException) -> str:

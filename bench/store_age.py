@@ -1,0 +1,58 @@
+"""Measures what the history of many past process starts costs a new member and a recycled one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import trio
+
+from coterie import Node
+from coterie.bench.measure import Measurement, Progress, summarize
+from coterie.bench.past_starts import add_past_starts
+from coterie.bench.store_members import SYNC_TIMEOUT_SECONDS, Members
+from coterie.node import internal_api
+
+STOCK = "stock"
+RESTARTS = 3
+
+
+def aged_cluster(starts: int, progress: Progress) -> Iterator[Measurement]:
+    """Measure a cluster after `starts` processes, first without and then with a bounded counter."""
+    for sells in (False, True):
+        history = f"{starts:,} starts{' that sold' if sells else ''}"
+        progress(f"adding {history}")
+        with TemporaryDirectory() as directory, Members(1, Path(directory)) as cluster:
+            cluster.running[0].call(age, starts, sells=sells)
+            cpu_seconds = []
+            for number in range(1 + RESTARTS):
+                member = cluster.restart() if number else cluster.add("worker")
+                received = member.call(work, sells=sells)
+                cpu_seconds.append(member.cpu_seconds - member.import_cpu_seconds)
+                if not number:
+                    yield summarize("store", f"join after {history}", cpu_seconds, "CPU s")
+                    yield summarize("store", f"bytes of a join after {history}", [received], "B")
+            yield summarize("store", f"restart after {history}", cpu_seconds[1:], "CPU s")
+            yield summarize("store", f"memory after {history}", [member.memory_mib], "MiB")
+
+
+# Functions that run in a member's process.
+
+
+async def age(node: Node, starts: int, *, sells: bool) -> None:
+    add_past_starts(internal_api.peer(node).store, starts, STOCK if sells else None)
+    await work(node, sells=sells)
+
+
+async def work(node: Node, *, sells: bool) -> int:
+    """Become ready, write once, and return the number of bytes received since the start."""
+    await node.wait_ready(timeout=SYNC_TIMEOUT_SECONDS)
+    node.map("entries")["last writer"] = node.name
+    if sells:
+        node.bounded(STOCK).increment()
+        node.bounded(STOCK).decrement()
+    await node.sync(acks="all", timeout=SYNC_TIMEOUT_SECONDS)
+    # Include the background work that follows a start.
+    await trio.sleep(1)
+    return node.statistics().bytes_received
