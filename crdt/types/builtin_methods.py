@@ -8,7 +8,7 @@ create a collection return an ordinary `dict` or `set`, which is not replicated.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, MutableSet
+from collections.abc import Callable, Collection, Iterable, Mapping, MutableMapping, MutableSet
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from datetime import timedelta
@@ -16,7 +16,7 @@ from itertools import chain
 from typing import Any, Self, TypeAlias, TypeVar
 
 from coterie.crdt.core.usage_warnings import check_lookup
-from coterie.crdt.core.values import Value, element_to_key
+from coterie.crdt.core.values import Value, element_to_key, key_to_element
 
 from .replicated import Delta
 
@@ -30,6 +30,11 @@ stores, so a union would only force it to cast.
 
 ElementKeys = dict[bytes, None]
 """Encoded set elements, in a dict for its deterministic order."""
+
+MIN_LOOKUP_RATIO = 8
+"""A set this many times as large as the other operand is searched instead of listed. The search
+holds the node's lock, so it must not take much longer than a snapshot of the keys.
+"""
 
 _NO_ENTRIES: Any = {}
 
@@ -101,10 +106,6 @@ class DictMethods(MutableMapping[StoredKey, V]):
 
     __copy__ = copy
 
-    def __reversed__(self) -> Iterator[StoredKey]:
-        keys: list[StoredKey] = list(self)
-        return reversed(keys)
-
     def __or__(self, other: Mapping[StoredKey, V]) -> dict[StoredKey, V]:
         if not isinstance(other, Mapping):
             return NotImplemented
@@ -133,10 +134,22 @@ def _keys_to_add(elements: Iterable[Value]) -> ElementKeys:
     return dict.fromkeys(map(element_to_key, elements))
 
 
+def _narrow(other: Iterable[Value], elements: Collection[Value]) -> Iterable[Value]:
+    """Return `other`, or only its part in `elements` if it is a much larger replicated set."""
+    # A built-in set cannot be searched, because it would match `1` with `True`.
+    if isinstance(other, SetMethods) and len(other) > MIN_LOOKUP_RATIO * len(elements):
+        return map(key_to_element, other._find_all(_keys_to_add(elements)))
+    return other
+
+
 class SetMethods(MutableSet[Value]):
     """The methods of `set`. They match elements as `in` does, so `1` does not match `True`."""
 
     __slots__ = ()
+
+    @abstractmethod
+    def _find_all(self, keys: ElementKeys) -> list[bytes]:
+        """Atomically look up the elements, and return the keys that are present."""
 
     @abstractmethod
     def _add_all(self, keys: ElementKeys) -> Delta:
@@ -191,15 +204,18 @@ class SetMethods(MutableSet[Value]):
     def intersection(self, *others: Iterable[Value]) -> set[Value]:
         """Return the elements that are in this set and in all of `others`."""
         first, *rest = others or (self,)
-        common = [element for element in first if element in self]
-        for keys in map(self._keys_to_find, rest):
+        common = [element for element in _narrow(first, self) if element in self]
+        for other in rest:
+            keys = self._keys_to_find(_narrow(other, common))
             common = [element for element in common if element_to_key(element) in keys]
         return set(common)
 
     def difference(self, *others: Iterable[Value]) -> set[Value]:
         """Return the elements that are in none of `others`."""
-        keys = self._keys_to_find(chain(*others))
-        return {element for element in self if element_to_key(element) not in keys}
+        # Read this set only once, because another thread may add to it.
+        elements = list(self)
+        keys = self._keys_to_find(chain(*(_narrow(other, elements) for other in others)))
+        return {element for element in elements if element_to_key(element) not in keys}
 
     def symmetric_difference(self, other: Iterable[Value]) -> set[Value]:
         """Return the elements that are in this set or in `other`, but not in both."""
@@ -209,12 +225,20 @@ class SetMethods(MutableSet[Value]):
     def _missing(self, elements: Iterable[Value]) -> set[Value]:
         return {element for element in elements if element not in self}
 
+    def isdisjoint(self, other: Iterable[Value]) -> bool:
+        """Return whether no element of `other` is in this set."""
+        return not any(element in self for element in _narrow(other, self))
+
     def issubset(self, other: Iterable[Value]) -> bool:
         """Return whether every element is in `other`."""
+        if isinstance(other, Collection) and len(other) < len(self):
+            return False
         return not self.difference(other)
 
     def issuperset(self, other: Iterable[Value]) -> bool:
         """Return whether every element of `other` is in this set."""
+        if isinstance(other, SetMethods) and len(other) > len(self):
+            return False
         return all(element in self for element in other)
 
     __copy__ = copy

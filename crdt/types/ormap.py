@@ -138,7 +138,9 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
         return self.value
 
     def _equals_builtin(self, other: object) -> Any:
-        return self.value == other if isinstance(other, dict) else NotImplemented
+        if not isinstance(other, dict):
+            return NotImplemented
+        return len(self) == len(other) and self.value == other
 
     def __contains__(self, key: object) -> bool:
         if self._name_prefix in self._kernel.timed_names:

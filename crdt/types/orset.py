@@ -50,7 +50,7 @@ class ORSet(Replicated, SetMethods):
     """An observed-remove set, in which an add wins over a concurrent remove.
 
     Elements are plain values and are compared by type and value. Lists become tuples, and dicts are
-    not allowed. The set also has the operators of a built-in set, and `isdisjoint`.
+    not allowed. The set also has the operators of a built-in set.
 
     >>> a = ORSet("a")
     >>> delta = a.add("milk")
@@ -116,6 +116,9 @@ class ORSet(Replicated, SetMethods):
                 return key_to_element(key)
         raise KeyError("cannot pop from an empty set")
 
+    def _find_all(self, keys: ElementKeys) -> list[bytes]:
+        return list(filter(self._has, keys))
+
     def _add_all(self, keys: ElementKeys) -> Delta:
         if len(keys) >= MIN_PRECHECKED_WRITES and self._belongs_to_store:
             self._precheck([(self._prefix + key, None, 0) for key in keys])
@@ -143,7 +146,11 @@ class ORSet(Replicated, SetMethods):
     def _equals_builtin(self, other: object) -> Any:
         if not isinstance(other, BUILTIN_SETS):
             return NotImplemented
-        return len(self) == len(other) and self.issuperset(other)
+        # On a threaded node, `_has_exactly` copies a large set, so compare the lengths first.
+        return len(self) == len(other) and self._has_exactly(other)
+
+    def _has_exactly(self, elements: AbstractSet[Any]) -> bool:
+        return len(self) == len(elements) and self.issuperset(elements)
 
     def __contains__(self, element: Value) -> bool:
         try:

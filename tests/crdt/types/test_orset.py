@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from coterie.crdt import CausalContext, Delta, ORSet
+from coterie.crdt import CausalContext, Delta, HybridClock, ORSet
+from tests.calls import count_calls
 
 
 def test_add_survives_concurrent_remove() -> None:
@@ -204,3 +205,44 @@ def test_set_can_be_modified_during_iteration() -> None:
         a.remove(element)
         a.add(element + 10)
     assert a.value == {10, 11, 12, 13, 14}
+
+
+def set_of(elements):
+    result = ORSet("a")
+    result.update(elements)
+    return result
+
+
+@pytest.mark.parametrize(
+    ("operation", "expected"),
+    [
+        (lambda small, large: small & large, {5}),
+        (lambda small, large: large & small, {5}),
+        (lambda small, large: large.intersection(small, large), {5}),
+        (lambda small, large: small - large, {True, 7.0}),
+        (lambda small, large: small.difference([7.0], large), {True}),
+        (lambda small, large: small <= large, False),
+        (lambda small, large: large <= small, False),
+        (lambda small, large: small.issuperset(large), False),
+        (lambda small, large: small.isdisjoint(large), False),
+        (lambda small, large: large.isdisjoint(small), False),
+        (lambda _, large: set_of([5, 6]) < large, True),
+        (lambda _, large: set_of([True]).isdisjoint(large), True),
+    ],
+)
+def test_algebra_with_a_small_set_does_not_decode_a_large_set(operation, expected):
+    small, large = set_of([5, True, 7.0]), set_of(range(1000))
+    assert operation(small, large) == expected
+    assert count_calls(lambda: operation(small, large)) < len(large)
+
+
+def test_algebra_ignores_the_expired_elements_of_a_large_set():
+    now = 10**18
+    large = ORSet("a", clock=HybridClock(lambda: now))
+    large.update(range(100))
+    large.add("brief", ttl=1)
+    small = set_of(["brief", 1])
+    assert small <= large
+    now += 2 * 10**9
+    assert small & large == {1}
+    assert small - large == {"brief"}

@@ -2,6 +2,7 @@
 
 import sys
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
@@ -18,6 +19,7 @@ from coterie.gossip.expiry.deadlines import data_prefix
 from coterie.node import Node, internal_api
 from coterie.node.data import ormap_mirror, watches
 from coterie.node.threaded import base
+from tests.calls import count_calls
 
 DATA = {f"k{number:03}": number + 1 for number in range(600)}
 
@@ -209,3 +211,49 @@ def test_presence_entries_are_decoded_without_the_lock(node, monkeypatch):
     assert room.by_member() == {node.name: ["ann"]}
     room.watch().close()
     assert was_locked == [False, False]
+
+
+@pytest.mark.parametrize(
+    ("read", "expected"),
+    [
+        (lambda node: "inner" in list(node.ormap("ormap").keys()), True),
+        (lambda node: "inner" in list(node.ormap("ormap")), True),
+        (lambda node: node.ormap("ormap") == {}, False),
+        (lambda node: node.map("map") == {}, False),
+        (lambda node: node.map("map") != {"k": 1}, True),
+        (lambda node: node.map("map") == "other", False),
+        (lambda node: node.map("map", type=int) == {}, False),
+        (lambda node: node.set("set") == set(), False),
+        (lambda node: node.set("set") <= {"k000"}, False),
+        (lambda node: next(reversed(node.map("map"))), max(DATA)),
+        (lambda node: next(reversed(node.map("map", type=int))), max(DATA)),
+    ],
+)
+def test_cheap_read_neither_copies_nor_decodes_a_large_value(node, monkeypatch, read, expected):
+    # The first read builds the indexes and the converter.
+    read(node)
+    monkeypatch.delattr(read_copy, "ReadCopy")
+    assert read(node) == expected
+    assert count_calls(partial(read, node)) < len(DATA)
+
+
+def test_typed_map_is_compared_by_its_entries(node):
+    entries = node.map("map", type=int)
+    assert entries == DATA
+    assert entries != DATA | {"k000": 0}
+
+
+def test_search_of_a_large_set_holds_the_lock_throughout(node, monkeypatch):
+    """A batch of another thread must not fall between two lookups."""
+    small = node.set("small")
+    small.update(["k000", "absent"])
+    was_locked = []
+    has = orset.ORSet._has
+
+    def record_lock(elements, key):
+        was_locked.append(node._lock.critical_section._is_owned())
+        return has(elements, key)
+
+    monkeypatch.setattr(orset.ORSet, "_has", record_lock)
+    assert small - node.set("set") == {"absent"}
+    assert was_locked == [True, True]
