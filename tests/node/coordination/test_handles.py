@@ -276,3 +276,26 @@ def test_term_lost_raises_in_a_forked_child():
             except ForkedError:
                 os._exit(17)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 17
+
+
+async def test_unread_presence_watch_keeps_only_the_net_changes():
+    async with Node(config("a")) as node:
+        lobby = node.presence("lobby")
+        changes = lobby.watch()
+        for name in ("stays", "leaves", "returns", 1):
+            lobby.add(name)
+            assert await changes.get(timeout=10) == Arrived("lobby", name)
+        lobby.remove("returns")
+        for number in range(100):
+            lobby.add(f"guest {number}")
+            assert len(lobby) == 4
+            lobby.remove(f"guest {number}")
+        lobby.add("returns")
+        lobby.remove("leaves")
+        lobby.add(True)
+        assert len(lobby) == 4
+        assert len(changes._pending) == 2
+        assert changes.poll() == Departed("lobby", "leaves")
+        assert changes.poll().entry is True
+        with pytest.raises(TimeoutError):
+            await changes.get(timeout=0)
