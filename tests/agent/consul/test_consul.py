@@ -766,7 +766,8 @@ async def test_list_reveals_a_deletion_after_a_restart(tmp_path, query):
         assert (len(second.value), second.index > first.index) == (1, True)
 
 
-async def test_list_blocks_a_client_that_sends_the_highest_modify_index():
+async def test_list_blocks_a_client_that_sends_the_highest_modify_index(monkeypatch):
+    monkeypatch.setattr(application, "ROW_INDEX_WAIT_SECONDS", 60)
     async with discovery_agent() as agent:
         await agent.put("kv/app/old", 1)
         await agent.put("kv/app/new", 1)
@@ -782,3 +783,17 @@ async def test_list_blocks_a_client_that_sends_the_highest_modify_index():
                 nursery.start_soon(agent.get, target)
                 await eventually(count_blocked_queries)
                 await agent.put("kv/app/next", 1)
+
+
+async def test_highest_modify_index_hides_an_earlier_deletion_only_briefly(monkeypatch):
+    monkeypatch.setattr(application, "ROW_INDEX_WAIT_SECONDS", 0.01)
+    async with discovery_agent() as agent:
+        await agent.put("kv/app/old", 1)
+        await agent.put("kv/app/new", 1)
+        index = max(row["ModifyIndex"] for row in await agent.get("kv/app/?recurse"))
+        await agent.http_request("DELETE", "kv/app/old")
+        # Another client is the first to read the shorter list.
+        await agent.get("kv/app/?recurse")
+        with trio.fail_after(30):
+            reply = await agent.http_request("GET", f"kv/app/?recurse&index={index}")
+        assert ([row["Key"] for row in reply.value], reply.index > index) == (["app/new"], True)
