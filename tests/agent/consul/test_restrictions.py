@@ -62,3 +62,12 @@ async def test_selector_may_repeat_the_path_but_not_contradict_it():
             "a?recurse&key=a": 400,
         }.items():
             assert (await agent.http_request("DELETE", f"kv/{target}")).status == status, target
+
+
+async def test_deregistration_may_name_its_own_node_but_no_other():
+    async with discovery_agent() as agent:
+        await agent.put("agent/service/register", {"Name": "web"})
+        await agent.put("agent/check/register", {"Name": "disk", "TTL": "1h"})
+        for target in ("agent/service/deregister/web", "agent/check/deregister/disk"):
+            for name, status in (("other", 400), (agent.node.name, 200)):
+                assert (await agent.http_request("PUT", f"{target}?node={name}")).status == status

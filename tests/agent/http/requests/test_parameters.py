@@ -51,6 +51,7 @@ def assert_refused(agent, method, target, body=None):
 
 
 def test_destructive_routes_refuse_the_selectors_of_other_routes(agent, routes):
+    ok(agent, "POST", "/v1/ormaps/x", '{"path": ["x", "milk"], "increment": 1}')
     public = [query for _, path, query, _ in routes if "dashboard" not in path]
     selectors = set(MISSPELLINGS).union(*public, ["element"]).difference(NOT_SELECTORS)
     for method, path, query, operation in routes:
@@ -90,6 +91,11 @@ def test_writes_refuse_a_dry_run_that_they_do_not_support(agent, routes):
         ("DELETE", "/v1/services/web/a?id=b", None),
         ("DELETE", "/v1/presence/t/e?id=a&id=b", None),
         ("DELETE", "/v1/tags/role?member=other", None),
+        ("DELETE", "/v1/services/web/a?member=other", None),
+        ("DELETE", "/v1/services/web/other/maintenance?node=other", None),
+        ("DELETE", "/v1/presence/t/e?member=other", None),
+        ("DELETE", "/v1/leaders/mail/c?node=other", None),
+        ("POST", "/v1/names/kept/expire?prefix=a", '{"ttl": 0.001}'),
         ("POST", "/v1/erase?key=ann", '{"name": "kept", "key": null}'),
         ("POST", "/v1/broadcast?topic=a", '{"topic": "b"}'),
         ("POST", "/v1/broadcast?service=a", '{"topic": "a"}'),
@@ -131,6 +137,28 @@ def test_parameters_that_only_resemble_a_restriction_are_accepted(agent):
 def test_deletion_of_one_item_accepts_labels_and_the_body_of_its_put(agent, path, body):
     ok(agent, "PUT", path, body)
     ok(agent, "DELETE", f"{path}?service=billing&limit=1&tag=blue", body)
+
+
+@pytest.mark.parametrize("path", ["/v1/names/scalar", "/v1/ormaps/nested/ann/age"])
+@pytest.mark.parametrize("body", ['{"id": 7}', "1"])
+def test_deletion_of_a_register_accepts_labels_and_a_body_on_every_route(agent, path, body):
+    ok(agent, "PUT", "/v1/registers/scalar", body)
+    ok(agent, "POST", "/v1/names/scalar/expire?service=billing", '{"ttl": "1h"}')
+    ok(agent, "POST", "/v1/ormaps/nested", '{"path": ["ann", "age"], "register": 1}')
+    ok(agent, "DELETE", f"{path}?service=billing", body)
+    assert_problem(http_request(agent, "DELETE", f"{path}?service=billing", body), 404)
+
+
+@pytest.mark.parametrize(
+    ("path", "body"), [("services/own/a", "{}"), ("checks/own", '{"ttl": "1h"}')]
+)
+def test_deletion_may_name_the_member_that_receives_it(agent, path, body):
+    ok(agent, "PUT", f"/v1/{path}", body)
+    ok(agent, "DELETE", f"/v1/{path}?node={agent.name}")
+
+
+def test_removal_of_a_secret_cannot_be_limited_to_the_member_that_receives_it(agent):
+    assert_refused(agent, "DELETE", f"/v1/keys/x?member={agent.name}")
 
 
 def test_selectors_that_cannot_narrow_a_request_are_accepted(agent):
