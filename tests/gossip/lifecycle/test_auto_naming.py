@@ -44,6 +44,15 @@ def test_second_member_on_a_host_renames_itself() -> None:
     assert {event[2] for event in net.events} == {"MemberJoined"}
 
 
+def test_renamed_member_becomes_ready_without_waiting_for_a_poll() -> None:
+    net = VirtualNetwork()
+    unnamed(net, "n0")
+    net.run(1)
+    second = unnamed(net, "n1", "n0")
+    net.run(0.06)
+    assert (second.name, second.readiness.ready) == ("web-2", True)
+
+
 def test_conflict_reported_by_another_member_is_resolved() -> None:
     net = VirtualNetwork()
     net.peer("other")
