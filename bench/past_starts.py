@@ -7,7 +7,7 @@ from itertools import pairwise
 from random import Random
 
 from coterie.crdt import BoundedCounter, CausalContext, LWWMap, Store
-from coterie.crdt.core.fragment import Entry, Fragment
+from coterie.crdt.core.fragment import Entry, Fragment, Write
 from coterie.crdt.core.keys import encode_key
 from coterie.crdt.core.paths import section
 from coterie.crdt.store.store import INTERNAL
@@ -53,7 +53,7 @@ def _sales(stock: str, replicas: list[str], stamp: int) -> dict[bytes, Entry]:
     remaining = added
     for replica, heir in pairwise(replicas):
         remaining -= 1
-        row = [(0, replica, 2, (added, 1, ()))]
+        row: list[Write] = [(0, replica, 2, (added, 1, ()))]
         if heir != replicas[-1]:
             row.append((0, heir, 1, (0, 0, ((heir, remaining),))))
         entries[rows + replica.encode()] = tuple(sorted(row, reverse=True))

@@ -25,15 +25,17 @@ def aged_cluster(starts: int, progress: Progress) -> Iterator[Measurement]:
         progress(f"adding {history}")
         with TemporaryDirectory() as directory, Members(1, Path(directory)) as cluster:
             cluster.running[0].call(age, starts, sells=sells)
-            cpu_seconds = []
-            for number in range(1 + RESTARTS):
-                member = cluster.restart() if number else cluster.add("worker")
-                received = member.call(work, sells=sells)
-                cpu_seconds.append(member.cpu_seconds - member.import_cpu_seconds)
-                if not number:
-                    yield summarize("store", f"join after {history}", cpu_seconds, "CPU s")
-                    yield summarize("store", f"bytes of a join after {history}", [received], "B")
-            yield summarize("store", f"restart after {history}", cpu_seconds[1:], "CPU s")
+            member = cluster.add("worker")
+            received = member.call(work, sells=sells)
+            join = member.cpu_seconds - member.import_cpu_seconds
+            restarts = []
+            for _ in range(RESTARTS):
+                member = cluster.restart()
+                member.call(work, sells=sells)
+                restarts.append(member.cpu_seconds - member.import_cpu_seconds)
+            yield summarize("store", f"join after {history}", [join], "CPU s")
+            yield summarize("store", f"bytes of a join after {history}", [received], "B")
+            yield summarize("store", f"restart after {history}", restarts, "CPU s")
             yield summarize("store", f"memory after {history}", [member.memory_mib], "MiB")
 
 
