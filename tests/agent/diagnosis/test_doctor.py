@@ -15,6 +15,7 @@ from coterie.agent.diagnosis import doctor, findings
 from coterie.agent.diagnosis.doctor import examine
 from coterie.agent.http.metrics import metrics, text_format
 from coterie.agent.process.log_format import LoggedEvent, RecentEvents
+from coterie.bench.past_starts import add_past_starts
 from coterie.gossip import Address
 from coterie.gossip.effects import OperatorWarning, QuorumView
 from coterie.gossip.expiry.saved_deadlines import SavedDeadlines
@@ -75,6 +76,23 @@ async def test_healthy_cluster_has_no_findings(tmp_path):
     assert content["findings"] == []
     assert abs(content["measured"]["clock_offsets"]["two"]) < 1
     assert content["measured"]["disk_sync"] > 0
+
+
+async def test_history_beyond_the_tested_size_is_a_note():
+    async with Node(config("one")) as one:
+        serve_stats(one)
+        one.counter("visits").increment()
+        store = one._runtime.started_peer().store
+        add_past_starts(store, 29_999)
+        content = await examine(one)
+        assert (content["measured"]["past_starts"], content["notes"]) == (30_000, [])
+        add_past_starts(store, 1)
+        content = await examine(one)
+    assert content["findings"] == []
+    (note,) = content["notes"]
+    assert note["check"] == "history"
+    assert "30,001 process starts, more than the tested 30,000" in note["what"]
+    assert re.search("an agent or `HostAgent`.*Renewing an aged cluster", note["remedy"])
 
 
 async def test_container_near_its_memory_limit_is_reported(monkeypatch):
