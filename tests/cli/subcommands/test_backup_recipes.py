@@ -3,15 +3,20 @@
 import json
 import re
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 from coterie import BlockingNode, Config
 from coterie.agent import attach
 from tests.agent.clusters import ready_agents
 from tests.cli.running import run, run_ok, run_reporting
+from tests.manual import ROOT
 from tests.waiting import until
 
 PAGE = (Path(__file__).parents[3] / "docs/how-to/backups.md").read_text()
+
+RENEWAL = "Renewing an aged cluster"
 
 RECIPES = {
     section.partition("\n")[0]: commands
@@ -104,3 +109,26 @@ def test_each_recipe_recovers_from_its_accident(application, capsys, monkeypatch
         follow("Sessions and cached objects")
         assert node.map("prices")["rice"] == 4
     assert not remaining
+
+
+def test_renewal_moves_the_data_into_a_young_cluster(capsys, monkeypatch, tmp_path):
+    section = PAGE.partition(f"## {RENEWAL}")[2].partition("\n## ")[0]
+    wait, backup, convert, restore = re.findall(r"(?m)^ +\$ \w+ (.*)", section)
+    program, *arguments = convert.split()
+
+    def coterie(command):
+        return run_ok(capsys, *command.split()).strip()
+
+    monkeypatch.chdir(tmp_path)
+    with ready_agents(["old"]) as (old,):
+        monkeypatch.setenv("COTERIE_AGENT", old.http)
+        coterie("bounded increment stock 90")
+        coterie("sharded put carts ann 1")
+        coterie(wait)
+        run_reporting(capsys, *backup.split())
+    subprocess.run([sys.executable, ROOT / program, *arguments], check=True)
+    with ready_agents(["young"]) as (young,):
+        monkeypatch.setenv("COTERIE_AGENT", young.http)
+        run_reporting(capsys, *restore.split())
+        assert coterie("sharded get carts ann") == "1"
+        until(lambda: run("bounded", "decrement", "stock", "90") == 0)
