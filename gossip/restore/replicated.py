@@ -43,6 +43,11 @@ RESTORE_SLICE_ENTRIES = 100
 MAX_RANGE_KEYS = 512
 """Maximum number of live keys in a range, so that a small backup cannot stall a large store."""
 
+REPLICAS_PER_RANGE = 2000
+"""Each merge copies and saves the replicas that the backup adds to the causal context. For this
+many replicas, a merge takes one more range, so that the total cost stays linear in a long history.
+"""
+
 
 class StoreRestore:
     """Restores the replicated values of one backup.
@@ -214,11 +219,19 @@ class StoreRestore:
         store.abort_and_close_batch()
         self.provenance.record_imports()
         merged_context = self._join.context(store.replica)
-        for key_range, chunk, leaves in self._joined_ranges():
-            merged = {leaf.key: leaf.merged for leaf in leaves if leaf.merged}
-            saved = Fragment({leaf.key: leaf.saved for leaf in leaves if leaf.saved})
-            self._saved_expiry.before_merge(saved, self._saved_at)
-            yield key_range, Fragment(merged, merged_context, self._extra_contexts(chunk, leaves))
+        joined = self._joined_ranges()
+        while group := list(islice(joined, 1 + merged_context.width // REPLICAS_PER_RANGE)):
+            merged: dict[bytes, Entry] = {}
+            saved: dict[bytes, Entry] = {}
+            extra_contexts: dict[bytes, KeyContext] = {}
+            for _, chunk, leaves in group:
+                merged |= {leaf.key: leaf.merged for leaf in leaves if leaf.merged}
+                saved |= {leaf.key: leaf.saved for leaf in leaves if leaf.saved}
+                extra_contexts |= self._extra_contexts(chunk, leaves)
+            self._saved_expiry.before_merge(Fragment(saved), self._saved_at)
+            (low, _), _, _ = group[0]
+            (_, high), _, _ = group[-1]
+            yield (low, high), Fragment(merged, merged_context, extra_contexts)
 
     def on_range_merged(self) -> None:
         """Let the writes of the latest range expire if their deadline has passed.
