@@ -13,9 +13,11 @@ import trio
 
 from coterie import Node
 from coterie.bench.past_starts import add_past_starts
-from coterie.crdt import BoundedCounter, GCounter, MVRegister, Store
+from coterie.crdt import BoundedCounter, GCounter, LWWMap, MVRegister, Store
 from coterie.crdt.core.expiry import EXPIRY_UNIT_NS
 from coterie.crdt.core.fragment import Fragment
+from coterie.crdt.core.keys import encode_key
+from coterie.crdt.core.paths import section
 from coterie.crdt.core.values import expiry_of, value_of
 from coterie.gossip.sharding.names import MapNames
 from coterie.node import internal_api
@@ -122,7 +124,7 @@ def test_renewed_backup_has_all_values_and_no_history(aged, tmp_path):
             "stock": 52,
             "visits": 5,
         }
-        ((*_, offer),) = store.entries[node.map("prices").store_key("offer")]
+        ((*_, offer),) = store.entries[section(b"", "prices", LWWMap) + encode_key("offer")]
         assert 0 < expiry_of(offer) * EXPIRY_UNIT_NS / NS - time.time() < HOUR + 1
         assert 0 < node.ttl("carts") < HOUR + 1
         users = {key: value async for key, value in node.sharded("users").items()}
