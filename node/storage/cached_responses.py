@@ -40,7 +40,7 @@ def strip_local_records(records: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
     return {
         key: stripped
         for key, record in records.items()
-        if key.startswith(RECORD_KEY_PREFIX) and (stripped := strip_record(record)) != record
+        if key[:1] == RECORD_KEY_PREFIX and (stripped := strip_record(record)) != record
     }
 
 
