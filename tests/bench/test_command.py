@@ -8,6 +8,8 @@ import re
 import sys
 from collections.abc import Callable
 from importlib import import_module
+from importlib.util import cache_from_source
+from pathlib import Path
 
 import pytest
 
@@ -54,6 +56,25 @@ def test_json_goes_to_stdout_and_progress_to_stderr(
     assert [beside["peer"] for beside in put["beside"]] == ["pycrdt"]
     assert put["bar"] == "≥ 1.5× pycrdt"
     assert printed.err.count("crdt: ") == 16
+
+
+def test_bytecode_is_compiled_before_the_first_measurement(tmp_path, monkeypatch):
+    sources = [tmp_path / "coterie/__init__.py", tmp_path / "gossip/wire/messages.py"]
+    for source in sources:
+        source.parent.mkdir(parents=True)
+        source.touch()
+    (tmp_path / "coterie/gossip").symlink_to("../gossip")
+    compiled = []
+
+    def check_bytecode(*_):
+        compiled.extend(source for source in sources if Path(cache_from_source(source)).exists())
+        return []
+
+    monkeypatch.setattr("coterie.__file__", str(sources[0]))
+    monkeypatch.setattr("sys.dont_write_bytecode", True)
+    monkeypatch.setattr("coterie.bench.command.measure", check_bytecode)
+    assert bench("peers") == 0
+    assert compiled == sources
 
 
 @pytest.mark.usefixtures("few")
