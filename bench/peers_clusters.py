@@ -20,6 +20,9 @@ SIZE = 5
 
 IDLE_SECONDS = 10.0
 
+CRASH_TRIALS = 11
+"""Number of agents killed per product. One trial depends on when the next probe happens."""
+
 STAGGER_SECONDS = 3.0
 """Offset between the trials of different products, so that they do not compete for the CPU."""
 
@@ -76,7 +79,7 @@ def start(size: int, command: Sequence[str]) -> float:
 
 
 def faults(size: int) -> Iterator[Measurement]:
-    """Kill one agent and then pause half of the agents, in the clusters of all products."""
+    """Kill agents one at a time and then pause half of them, in the clusters of all products."""
     pause_targets = {5: "≤ 0.2", 16: "≤ 1", 48: "≤ 1.5"}
     with ExitStack() as stack, ThreadPoolExecutor() as pool:
         clusters = {
@@ -85,18 +88,22 @@ def faults(size: int) -> Iterator[Measurement]:
         }
         clusters = {"coterie": stack.enter_context(Agents(size)), **clusters}
 
-        def run_in_all(trial: Callable[[Agents], float]) -> dict[str, list[float]]:
-            futures = {
-                name: pool.submit(run_after_delay, trial, cluster, index * STAGGER_SECONDS)
-                for index, (name, cluster) in enumerate(clusters.items())
-            }
-            return {name: [future.result()] for name, future in futures.items()}
+        def run_in_all(trial: Callable[[Agents], float], trials: int = 1) -> dict[str, list[float]]:
+            samples: dict[str, list[float]] = {name: [] for name in clusters}
+            for _ in range(trials):
+                futures = {
+                    name: pool.submit(run_after_delay, trial, cluster, index * STAGGER_SECONDS)
+                    for index, (name, cluster) in enumerate(clusters.items())
+                }
+                for name, future in futures.items():
+                    samples[name].append(future.result())
+                for cluster in clusters.values():
+                    cluster.add(size - len(cluster.running))
+            return samples
 
-        detection = run_in_all(lambda cluster: max(kill_one(cluster)))
+        detection = run_in_all(lambda cluster: max(kill_one(cluster)), CRASH_TRIALS)
         label = f"crash detection by all of {size} agents"
         yield compare_products(label, "s", "≤ 2", detection)
-        for cluster in clusters.values():
-            cluster.add(1)
         recovery = run_in_all(partial(pause_half, seconds=PAUSE_SECONDS))
         label = f"convergence after half of {size} agents pause for {PAUSE_SECONDS:.0f} s"
         yield compare_products(label, "s", pause_targets.get(size, ""), recovery)

@@ -1,6 +1,7 @@
 """`coterie bench peers` measures all products the same way and skips any that are not installed."""
 
 import sys
+from contextlib import ExitStack
 from subprocess import CalledProcessError
 
 import pytest
@@ -79,6 +80,31 @@ def test_crash_is_read_from_each_products_log(product, monkeypatch):
     monkeypatch.setattr("coterie.bench.cluster.SETTLE_SECONDS", 0.1)
     with Agents(3, member_command(product)) as cluster:
         assert len(kill_one(cluster)) == 2
+
+
+def test_crash_detection_is_the_median_of_trials_in_a_full_cluster(small, monkeypatch):
+    class Cluster(ExitStack):
+        def __init__(self, size):
+            super().__init__()
+            self.running = [None] * size
+
+        def add(self, count):
+            self.running += [None] * count
+
+    sizes = []
+
+    def kill(cluster):
+        sizes.append(len(cluster.running))
+        cluster.running.pop()
+        return [0.0, len(sizes) ** 2]
+
+    monkeypatch.setattr(peers_clusters, "Agents", Cluster)
+    monkeypatch.setattr(peers_clusters, "kill_one", kill)
+    monkeypatch.setattr(peers_clusters, "pause_half", lambda cluster, seconds: len(cluster.running))
+    detection, recovery = peers_clusters.faults(5)
+    assert sizes == [5] * 11
+    assert (detection.low, detection.value, detection.high) == (1, 36, 121)
+    assert recovery.value == 5
 
 
 def test_unmeasurable_release_has_empty_column():
