@@ -24,7 +24,6 @@ PREVIOUS_NAMES = {
     "pause tolerance": "a stop forgiven",
     "CPU starvation": "some starved of CPU",
     "partition healing": "healed halves",
-    "join through one seed": "joining through one",
 }
 
 

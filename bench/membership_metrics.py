@@ -14,7 +14,7 @@ trial. The quantities are keys of `samples.json`. These need explanation:
 * `first`, `spread`: the seconds until the first detection, and from then until the last detection.
 * `known`, `alone`: the seconds until the other side of a partition is declared failed, by all
   connected members and by an isolated member.
-* `back`, `agreement`, `full`: the seconds until convergence after a pause, a partition or a join.
+* `back`, `agreement`: the seconds until convergence after a pause or a partition.
 * `false`: the number of false positives.
 * `missed`: 1 if the expected event did not happen before the timeout, otherwise 0.
 """
@@ -35,9 +35,9 @@ def p50(quantity: str) -> Statistic:
     return lambda samples: median(samples[quantity])
 
 
-def p99(quantity: str) -> Statistic:
-    """Return a statistic that computes the 99th percentile."""
-    return lambda samples: sorted(samples[quantity])[ceil(0.99 * len(samples[quantity])) - 1]
+def p90(quantity: str) -> Statistic:
+    """Return a statistic that computes the 90th percentile."""
+    return lambda samples: sorted(samples[quantity])[ceil(0.9 * len(samples[quantity])) - 1]
 
 
 def maximum(quantity: str) -> Statistic:
@@ -84,13 +84,12 @@ def count_per_seed(name: str, quantity: str, unit: str, target: str = "") -> Met
     )
 
 
-def crash_metrics(median_target: str, p99_target: str) -> tuple[Metric, ...]:
+def crash_metrics(median_target: str, maximum_target: str) -> tuple[Metric, ...]:
     return (
         Metric("first detection, median", p50("first"), "s", median_target),
-        Metric("first detection, p99", p99("first"), "s", p99_target),
-        Metric("first detection, maximum", maximum("first"), "s"),
+        Metric("first detection, p90", p90("first"), "s"),
+        Metric("first detection, maximum", maximum("first"), "s", maximum_target),
         Metric("dissemination, median", p50("spread"), "s"),
-        Metric("dissemination, p99", p99("spread"), "s"),
         Metric("dissemination, maximum", maximum("spread"), "s", "≤ 0.25"),
         count_per_seed("not detected by all within 120 s", "missed", "crashes", "0"),
         count_per_seed("healthy members failed", "false", "events", "0"),
@@ -130,5 +129,5 @@ STARVATION_METRICS = (
 )
 TRAFFIC_METRICS = (
     Metric("datagrams sent per member", mean("datagrams"), "datagrams/s", "≤ 2.5, flat"),
-    Metric("bytes sent per member", mean("bytes"), "B/s", "≤ 800 at 1,000"),
+    Metric("bytes sent per member", mean("bytes"), "B/s", "≤ 800"),
 )

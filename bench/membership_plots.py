@@ -11,13 +11,7 @@ from itertools import cycle
 from pathlib import Path
 from typing import Any
 
-from coterie.bench.membership_metrics import (
-    Samples,
-    failed_fraction,
-    longest_tolerated_pause,
-    p50,
-    p99,
-)
+from coterie.bench.membership_metrics import Samples, failed_fraction
 
 Pooled = Mapping[str, Mapping[str, Samples]]
 """The samples of all seeds, by case and configuration."""
@@ -25,7 +19,6 @@ Pooled = Mapping[str, Mapping[str, Samples]]
 NO_MATPLOTLIB = "cannot draw plots: matplotlib is not installed (pip install matplotlib)"
 
 CRASH_CASES = ("process crash", "host failure")
-STARVATION = "CPU starvation"
 PAUSE_TOLERANCE = "pause tolerance"
 
 LINE_STYLES = tuple(
@@ -60,7 +53,6 @@ def draw(pooled: Pooled, directory: Path) -> Iterator[Path]:
     figures = import_module("matplotlib.figure")
     curves: tuple[tuple[str, tuple[str, ...], Callable[[Any, Pooled], None]], ...] = (
         ("detection", CRASH_CASES, detection),
-        ("trade-off", (*CRASH_CASES, STARVATION, PAUSE_TOLERANCE), trade_off),
         ("pauses", (PAUSE_TOLERANCE,), pauses),
     )
     for name, cases, plot in curves:
@@ -76,19 +68,21 @@ def draw(pooled: Pooled, directory: Path) -> Iterator[Path]:
 
 def detection(figure: Any, pooled: Pooled) -> None:
     """Plot the fraction of crashes detected by at least one member over time."""
-    figure.set_size_inches(9, 4)
-    panels = figure.subplots(1, 2, sharex=True, sharey=True)
-    for panel, case in zip(panels, CRASH_CASES, strict=True):
-        for (name, samples), (color, line, _) in zip(pooled[case].items(), cycle(LINE_STYLES)):
-            times, fractions = zip((0.0, 0.0), *distribution_points(samples["first"]), strict=True)
-            panel.step(times, fractions, where="post", label=name, color=color, ls=line, lw=2)
-        panel.axhline(0.99, color="#888888", lw=0.8)
-        panel.annotate("99%", (1, 0.99), (3, 0), "axes fraction", "offset points", va="center")
-        panel.set(title=case, xlabel="seconds from crash to first detection")
-        panel.set_xlim(0, None)
-        panel.set_ylim(0, 1.02)
-    panels[0].set_ylabel("fraction of crashes detected")
-    add_legend(figure, panels[0])
+    figure.set_size_inches(10, 4)
+    panel = figure.subplots()
+    curves = {
+        f"{name}: {case}": samples["first"]
+        for case in reversed(CRASH_CASES)
+        for name, samples in pooled[case].items()
+    }
+    for (label, samples), (color, line, _) in zip(curves.items(), cycle(LINE_STYLES)):
+        times, fractions = zip((0.0, 0.0), *distribution_points(samples), strict=True)
+        panel.step(times, fractions, where="post", label=label, color=color, ls=line, lw=2)
+    panel.set_xlabel("seconds from crash to first detection")
+    panel.set_ylabel("fraction of crashes detected")
+    panel.set_xlim(0, None)
+    panel.set_ylim(0, 1.02)
+    add_legend(figure, panel)
 
 
 def distribution_points(times: Sequence[float], max_points: int = 100) -> list[tuple[float, float]]:
@@ -100,36 +94,6 @@ def distribution_points(times: Sequence[float], max_points: int = 100) -> list[t
     point_count = min(len(times), max_points)
     counts = [len(times) * (rank + 1) // point_count for rank in range(point_count)]
     return [(ordered[count - 1], count / len(times)) for count in counts]
-
-
-def trade_off(figure: Any, pooled: Pooled) -> None:
-    """Plot detection time against false positives and against the longest tolerated pause."""
-    figure.set_size_inches(9, 7)
-    rows = figure.subplots(2, 2, sharex=True, sharey="col")
-    for panels, case in zip(rows, CRASH_CASES, strict=True):
-        for (name, samples), (color, _, marker) in zip(pooled[case].items(), cycle(LINE_STYLES)):
-            times = [p50("first")(samples), p99("first")(samples)]
-            heights = (
-                sum(pooled[STARVATION][name]["false"]),
-                longest_tolerated_pause(pooled[PAUSE_TOLERANCE][name]),
-            )
-            for panel, height in zip(panels, heights, strict=True):
-                style = {"color": color, "marker": marker, "ms": 8, "clip_on": False}
-                panel.plot(times, [height] * 2, color=color, lw=1.5)
-                panel.plot(times[:1], [height], label=name, ls="", **style)
-                panel.plot(times[1:], [height], mfc="white", ls="", **style)
-        panels[0].set_ylabel(f"{case}\n\nhealthy members declared failed")
-        panels[1].set_ylabel("longest tolerated pause (s)")
-    worst = max(sum(samples["false"]) for samples in pooled[STARVATION].values())
-    rows[0][0].set_title("some members starved of CPU")
-    rows[0][1].set_title("one member paused")
-    rows[0][0].set_yscale("symlog", linthresh=1)
-    rows[0][0].set_ylim(-0.3, 3 * max(3, worst))
-    rows[0][1].set_ylim(0, None)
-    for panel in rows[1]:
-        panel.set_xlim(0, None)
-        panel.set_xlabel("seconds to the first detection:\nmedian (filled) and p99 (hollow)")
-    add_legend(figure, rows[0][0])
 
 
 def pauses(figure: Any, pooled: Pooled) -> None:
@@ -150,6 +114,7 @@ def pauses(figure: Any, pooled: Pooled) -> None:
 
 
 def add_legend(figure: Any, panel: Any) -> None:
-    """Draw one legend above all panels."""
+    """Draw the legend above the panel."""
     handles, names = panel.get_legend_handles_labels()
+    names = [name.replace("ours", "coterie") for name in names]
     figure.legend(handles, names, loc="outside upper center", ncols=4, frameon=False)
