@@ -7,12 +7,14 @@ import trio
 
 from coterie.bench.past_starts import add_past_starts
 from coterie.crdt import HybridClock, Store
+from coterie.gossip.replication import range_sync_client, range_sync_server
 from coterie.gossip.replication.baselines import Baselines
 from coterie.gossip.support.internal_maps import InternalMaps
 from coterie.node import internal_api
 from coterie.node.coordination.handles import runtime_of
+from coterie.sim import Faults
 from coterie.sim.app import SimulatedCluster, run
-from tests.node.simulated import add, disk_bytes, keep_first, ready, simulated, vanish
+from tests.node.simulated import add, disk_bytes, keep_first, simulated, vanish
 
 STARTS = 3000
 HISTORY_BYTES = 20 * STARTS
@@ -148,12 +150,15 @@ def test_repair_and_leave_do_not_walk_the_history():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("stock", [None, "seats"], ids=["entries", "rows with two writes"])
 @simulated
-async def test_join_does_not_save_the_history_with_each_row(monkeypatch):
-    """Each row of a bounded counter has two writes, so its record would list its extra context."""
-    monkeypatch.setattr("coterie.gossip.replication.range_sync_client.MAX_BUFFERED_BYTES", 10_000)
+async def test_join_saves_the_history_only_a_few_times(monkeypatch, stock):
+    """Until a range sync ends, each key has the whole history as its extra context."""
+    monkeypatch.setattr(range_sync_client, "MAX_BUFFERED_BYTES", 10_000)
+    monkeypatch.setattr(range_sync_server, "MAX_RESPONSE_KEYS", 100)
     async with SimulatedCluster(2) as cluster:
-        await age(cluster, 1000, stock="seats")
+        await age(cluster, 1000, stock)
+        cluster["n0"].map("m").update({str(number): number for number in range(3000)})
         await trio.sleep(2)
         written = []
         take_records = Store.take_records
@@ -166,13 +171,42 @@ async def test_join_does_not_save_the_history_with_each_row(monkeypatch):
         monkeypatch.setattr(Store, "take_records", record)
         await add(cluster, "n1")
         await trio.sleep(2)
-        assert cluster["n1"].bounded("seats").value == cluster["n0"].bounded("seats").rights == 1002
-        assert sum(written) < 3 * disk_bytes(cluster, "n0")
+        assert sum(written) < 2 * disk_bytes(cluster, "n0")
 
+        cluster.crash("n0")
         cluster.crash("n1")
-        await cluster.restart("n1")
-        await ready(cluster, "n1")
-        assert cluster["n1"].bounded("seats").value == 1002
+        node = await cluster.restart("n1")
+        assert len(node.map("m")) == 3001
+        assert node.bounded("seats").value == (1002 if stock else 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", ["n0", "n2"], ids=["source", "new member"])
+@simulated
+async def test_join_of_an_old_cluster_survives_a_kill(monkeypatch, victim):
+    monkeypatch.setattr(range_sync_client, "MAX_BUFFERED_BYTES", 10_000)
+    monkeypatch.setattr(range_sync_server, "MAX_RESPONSE_KEYS", 100)
+    async with SimulatedCluster(3, faults=Faults(bandwidth=100_000), ready_timeout=0) as cluster:
+        await age(cluster, 1000)
+        cluster["n0"].map("m").update({str(number): "x" * 50 for number in range(3000)})
+        await trio.sleep(2)
+        node = await cluster.restart("n2", lose_disk=True)
+        await cluster.until(lambda: len(node.map("m")) > 500, 30)
+        assert len(node.map("m")) < 3000
+        # These keys are saved before the sync ends, or are deleted after they have arrived.
+        node.map("m")["0"] = "new"
+        await node.sync(acks=1, timeout=5)
+        del cluster["n0"].map("m")["1"]
+        await cluster["n0"].sync(acks=1, timeout=5)
+        cluster.crash(victim)
+        await cluster.restart(victim)
+        await cluster.converged(120)
+        await trio.sleep(2)
+
+        cluster.crash("n0")
+        cluster.crash("n2")
+        entries = (await cluster.restart("n2")).map("m")
+        assert (len(entries), entries["0"], entries.get("1")) == (3000, "new", None)
 
 
 def test_callbacks_of_many_internal_keys_search_for_the_last_key_once():
