@@ -8,12 +8,14 @@ An erasure removes the name of a map after its entries. Suppose that a member wr
 between. The writer finds the name registered, and the erasure then removes the name, so the new
 entry is in an unnamed map, and no erasure of a prefix can be complete. A member therefore registers
 a removed name again if the member has written to the map since the erasure began, or if the erasure
-has left newer entries in its replicas.
+has left newer entries in its replicas. The same holds for a map that is created during the erasure.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from hashlib import blake2b
 
 from coterie.crdt import LWWMap, Store
@@ -31,6 +33,9 @@ NAMES_MAP = "shard names"
 
 NAMES_SECTION = section(b"", INTERNAL + NAMES_MAP, LWWMap)
 
+MAX_RUNNING_ERASURES = 1024
+"""Limits the remembered erasures, because an erasure whose coordinator fails never ends."""
+
 
 def map_prefix(name: str) -> bytes:
     """Return the prefix of the full keys of the sharded map `name`."""
@@ -43,6 +48,11 @@ def registered_name(store_key: bytes) -> str | None:
         return None
     name = decode_key(store_key[len(NAMES_SECTION) :])
     return name if isinstance(name, str) else None
+
+
+def _hash_target(name: str, *, is_prefix: bool) -> tuple[int | None, bytes]:
+    """Return the length of a prefix, and a hash, because no member may keep an erased name."""
+    return len(name) if is_prefix else None, map_prefix(name)
 
 
 class MapNames:
@@ -58,6 +68,8 @@ class MapNames:
         """The `map_prefix` of each map that is being erased, and has not been used since."""
         self._reused: set[bytes] = set()
         """The `map_prefix` of each map that has been used since its erasure began."""
+        self._running_erasures: deque[tuple[int | None, bytes]] = deque(maxlen=MAX_RUNNING_ERASURES)
+        """The `_hash_target` of each erasure that may still remove a name."""
         self.before_removal: Callable[[], None] = lambda: None
         """Called when a name has been removed, while `by_prefix` still has the name."""
 
@@ -66,6 +78,8 @@ class MapNames:
             return
         prefix = map_prefix(name)
         if self._map.get_including_expired(name) is not None:
+            if prefix not in self.by_prefix and self._is_being_erased(name):
+                self.erasing.add(prefix)
             self.by_prefix[prefix] = name
         elif prefix in self.by_prefix:
             self.before_removal()
@@ -79,6 +93,18 @@ class MapNames:
         """Note the start of an erasure of the maps whose `map_prefix` satisfies `is_selected`."""
         self.erasing.update(filter(is_selected, self.by_prefix))
         self._reused -= self.erasing
+
+    def expect_removal(self, name: str, *, is_prefix: bool) -> None:
+        """Note that an erasure of `name` may also remove names that are not registered yet."""
+        self._running_erasures.append(_hash_target(name, is_prefix=is_prefix))
+
+    def on_removal_received(self, name: str, *, is_prefix: bool) -> None:
+        """End the effect of `expect_removal`, because the erasure has removed its names."""
+        with suppress(ValueError):
+            self._running_erasures.remove(_hash_target(name, is_prefix=is_prefix))
+
+    def _is_being_erased(self, name: str) -> bool:
+        return any(map_prefix(name[:length]) == hashed for length, hashed in self._running_erasures)
 
     def on_used(self, prefix: bytes) -> None:
         """Keep the name of the map with `prefix` registered, even if an erasure removes it."""

@@ -110,6 +110,8 @@ async def erase_local_entries(
     is_first_pass = until == MAX_TIMESTAMP
     if is_first_pass:
         peer.shard_names.on_erasure(selection.has)
+        if target.key is None:
+            peer.shard_names.expect_removal(target.name, is_prefix=target.is_prefix)
     erased_keys = 0
     latest = 0
 

@@ -9,7 +9,9 @@ import trio
 
 from coterie.agent.http.requests.idempotency import SHARED_MAP_NAME
 from coterie.crdt import LWWMap
+from coterie.crdt.core.clock import MAX_TIMESTAMP
 from coterie.node import BlockingNode, Config, internal_api
+from coterie.node.erasure import participant
 from coterie.sim.app import SimulatedCluster
 from tests.node.directories import files_with
 from tests.node.sharded_cluster import on_peer
@@ -134,6 +136,34 @@ async def test_sharded_write_during_an_erasure_blocks_no_later_erasure(prefix):
             assert (await a.erase(name, prefix=True, timeout=20)).complete
             assert not disks_with(cluster, name)
             assert await b.sharded(name).get("new") is None
+
+
+@pytest.mark.parametrize("prefix", [False, True])
+@simulated
+async def test_map_that_is_created_during_its_erasure_keeps_its_name(monkeypatch, prefix):
+    erase_local_entries = participant.erase_local_entries
+    async with SimulatedCluster(3) as cluster:
+        await ready(cluster, *cluster.names)
+        a, b = cluster["n0"], cluster["n1"]
+        await b.sharded("unrelated").put("key", 1)
+        await trio.sleep(2)
+
+        async def write_in_second_pass(calls, disk, payload):
+            *_, until = payload
+            if calls.active_peer().name == "n1" and until != MAX_TIMESTAMP:
+                await b.sharded("sessions").put("new", 2)
+                await cluster.until(lambda: internal_api.sharded_names(a, "sessions"), 1)
+            return await erase_local_entries(calls, disk, payload)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(participant, "erase_local_entries", write_in_second_pass)
+            assert (await a.erase("sess" if prefix else "sessions", prefix=prefix)).complete
+        await trio.sleep(1)
+
+        assert (await a.erase("other/", prefix=True, timeout=20)).complete
+        assert (await a.erase("sess", prefix=True, timeout=20)).complete
+        assert not disks_with(cluster, "sessions")
+        assert await b.sharded("sessions").get("new") is None
 
 
 @pytest.mark.parametrize("writes", [False, True])
