@@ -7,10 +7,12 @@ from collections.abc import Iterator
 from coterie.gossip import Peer
 from coterie.gossip.clock.cluster_clock import MAX_CLOCK_STEPS
 from coterie.gossip.sharding.executor import MAX_KEPT_BYTES, MIN_KEPT_BYTES
+from coterie.gossip.sharding.names import MAX_RUNNING_ERASURES
 from coterie.gossip.sharding.operation_history import MAX_REMEMBERED_OPERATIONS
 from coterie.gossip.sharding.replica_lookup import MAX_WAITING_REQUESTS
 from coterie.gossip.sharding.shard_numbers import SHARDS
 from coterie.gossip.sharding.write_replication import MAX_LAGGING_WRITES
+from coterie.gossip.sharding.writes import MAX_ABANDONED_KEYS
 from coterie.sim.invariants.bounds.scale import Scale, Size
 
 
@@ -85,6 +87,16 @@ def _writes(peer: Peer, _: Scale) -> Iterator[Size]:
     yield "writes with lagging replicas", len(executor._replicator._lagging), MAX_LAGGING_WRITES
     yield "kept values", len(executor._kept_values), MAX_KEPT_BYTES // MIN_KEPT_BYTES
     yield "atomic operations", len(executor.history._records), MAX_REMEMBERED_OPERATIONS
+    writer = peer.shard_coordinator._writer
+    yield "keys with abandoned writes", len(writer._min_stamps), MAX_ABANDONED_KEYS
 
 
-MEASURES = (_placement, _expiry, _replicas, _writes)
+def _names(peer: Peer, _: Scale) -> Iterator[Size]:
+    """Measure the tracking of erasures, which has at most one entry per registered name."""
+    names = peer.shard_names
+    yield "maps that are being erased", len(names.erasing), len(names.by_prefix)
+    yield "maps that were used during an erasure", len(names._reused), len(names.by_prefix)
+    yield "running erasures of maps", len(names._running_erasures), MAX_RUNNING_ERASURES
+
+
+MEASURES = (_placement, _expiry, _replicas, _writes, _names)
