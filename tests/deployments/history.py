@@ -42,7 +42,7 @@ FULL_SIZE_EVERY = 10
 AGED_EVERY = 6
 """One history in this many begins after `PAST_STARTS` earlier processes."""
 
-PAST_STARTS = 1000
+PAST_STARTS = 1100
 
 Play = Callable[[Timeline, Clients], Awaitable[None]]
 

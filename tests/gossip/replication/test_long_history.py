@@ -157,7 +157,7 @@ async def test_join_saves_the_history_only_a_few_times(monkeypatch, stock):
     monkeypatch.setattr(range_sync_client, "MAX_BUFFERED_BYTES", 10_000)
     monkeypatch.setattr(range_sync_server, "MAX_RESPONSE_KEYS", 100)
     async with SimulatedCluster(2) as cluster:
-        await age(cluster, 1000, stock)
+        await age(cluster, 1100, stock)
         cluster["n0"].map("m").update({str(number): number for number in range(3000)})
         await trio.sleep(2)
         written = []
@@ -177,7 +177,7 @@ async def test_join_saves_the_history_only_a_few_times(monkeypatch, stock):
         cluster.crash("n1")
         node = await cluster.restart("n1")
         assert len(node.map("m")) == 3001
-        assert node.bounded("seats").value == (1002 if stock else 0)
+        assert node.bounded("seats").value == (1102 if stock else 0)
 
 
 @pytest.mark.slow
@@ -187,7 +187,7 @@ async def test_join_of_an_old_cluster_survives_a_kill(monkeypatch, victim):
     monkeypatch.setattr(range_sync_client, "MAX_BUFFERED_BYTES", 10_000)
     monkeypatch.setattr(range_sync_server, "MAX_RESPONSE_KEYS", 100)
     async with SimulatedCluster(3, faults=Faults(bandwidth=100_000), ready_timeout=0) as cluster:
-        await age(cluster, 1000)
+        await age(cluster, 1100)
         cluster["n0"].map("m").update({str(number): "x" * 50 for number in range(3000)})
         await trio.sleep(2)
         node = await cluster.restart("n2", lose_disk=True)
