@@ -20,6 +20,9 @@ from coterie.sim import Simulation
 from coterie.sim.app import SimulatedCluster, run
 from tests.node.threaded_nodes import config
 
+# The other tests ignore this warning. Here it must not appear for a manager that is used.
+pytestmark = pytest.mark.filterwarnings("error")
+
 
 def check_warns(create, name, statement):
     """Check that the result of `create` warns once when it is dropped, at the line of the call."""
