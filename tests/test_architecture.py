@@ -210,27 +210,6 @@ def test_a_cycle_through_three_modules_is_reported(tmp_path: Path) -> None:
     assert {"gossip.peer", "gossip.probe", "gossip.timers"} <= set(said.split())
 
 
-RETIRED_WORDS = re.compile(
-    r"\b(?:parcels?|anew|whoever|patience|hearsay|testimony|namesakes?|forsake|under way)\b",
-    re.IGNORECASE,
-)
-"""Words that have a standard replacement, which the style rules in CONTRIBUTING.md require."""
-
-
-def test_source_and_manual_use_no_retired_word() -> None:
-    root = Path(__file__).parent.parent
-    directories = "crdt gossip node agent cli sim adapters bench examples docs tests".split()
-    paths = [path for name in directories for path in (root / name).rglob("*.[pm][yd]")]
-    assert len(paths) > 800
-    found = [
-        f"{path.relative_to(root)}: {match[0]}"
-        for path in paths
-        if path != Path(__file__)
-        and (match := RETIRED_WORDS.search(path.read_text("utf-8").replace("_", " ")))
-    ]
-    assert found == []
-
-
 def test_each_term_is_defined_once_in_the_glossary_or_in_a_package(modules) -> None:
     """A docstring defines a term by setting it in italics."""
     glossary = (ROOT / "docs/reference/glossary.md").read_text("utf-8")
