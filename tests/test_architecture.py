@@ -229,4 +229,6 @@ def test_each_term_is_defined_once_in_the_glossary_or_in_a_package(modules) -> N
 def test_compatibility_package_imports_no_other_subpackage() -> None:
     """Every subpackage imports `_compat`, so such an import would close a cycle."""
     for path in (Path(__file__).parents[1] / "coterie" / "_compat").glob("*.py"):
-        assert not re.findall(r"(?:from|import) coterie\.(?!_compat)\w+", path.read_text()), path
+        for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                assert not re.search(r" coterie\.(?!_compat)", ast.unparse(node)), path

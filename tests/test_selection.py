@@ -20,6 +20,7 @@ markers =
     fast
     slow
     long
+    source_dependent
     needs_packages
 """,
     "tests/conftest.py": 'pytest_plugins = ["packages", "tiers"]',
@@ -31,6 +32,8 @@ def test_quick(): pass
 def test_slow(): pass
 @pytest.mark.long
 def test_long(): pass
+@pytest.mark.source_dependent
+def test_quoting(): pass
 """,
     "tests/test_mixed.py": """
 def test_listed(): pass
@@ -79,8 +82,9 @@ def test_bare_command_collects_only_the_fast_tier(run_pytest, tmp_path):
         (["-k", "nowhere or long"], {"listed_nowhere"}),
         (["tests/core/test_core.py::test_long"], {"long"}),
         (["-m", "not fast and not long"], {"slow", "listed_nowhere"}),
-        (["-m", "long"], {"long"}),
-        (["-m", "", "tests/core"], {"quick", "slow", "long"}),
+        (["-m", "fast and not long"], {"quick", "listed"}),
+        (["-m", "long"], {"long", "quoting"}),
+        (["-m", "", "tests/core"], {"quick", "slow", "long", "quoting"}),
     ],
 )
 def test_arguments_select_from_all_tiers(run_pytest, arguments, expected):
@@ -88,7 +92,7 @@ def test_arguments_select_from_all_tiers(run_pytest, arguments, expected):
 
 
 def test_selection_of_only_long_tests_says_how_to_run_them(run_pytest):
-    result = run_pytest("-k", "long")
+    result = run_pytest("-k", "test_long")
     assert result.returncode == pytest.ExitCode.NO_TESTS_COLLECTED
     assert "only with `-m long`" in result.stdout
 

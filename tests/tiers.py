@@ -5,7 +5,8 @@
   the `long` tests.
 * A node id, such as `FILE::TEST`, runs the tests that it names, even if they are `long`.
 
-With `-m`, the marker expression alone decides, so `-m ""` runs everything.
+With `-m`, the marker expression alone decides, so `-m ""` runs everything. The mark
+`source_dependent` implies `long`, so that a harmless edit of the source fails neither tier.
 """
 
 import os
@@ -70,8 +71,10 @@ def pytest_ignore_collect(collection_path, config):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    """Mark the tests of the fast tier, before pytest evaluates `-m`, and apply the selection."""
+    """Add the implied marks, before pytest evaluates `-m`, and apply the selection."""
     for item in items:
+        if item.get_closest_marker("source_dependent"):
+            item.add_marker("long")
         is_listed = any(contains(entry, item.nodeid) for entry in FAST_TIER)
         if is_listed and not item.get_closest_marker("slow"):
             item.add_marker("fast")

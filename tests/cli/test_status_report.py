@@ -58,12 +58,14 @@ def test_status_contains_every_statistic(agent):
     assert statistics.keys() == {field.name for field in fields(Statistics)}
 
 
+@pytest.mark.source_dependent
 def test_every_drop_reason_is_explained():
     in_source = strings_in_source(GOSSIP, r'(?:Dropped\(|drops\[)"[^"]+"')
     assert {"unopened", "unpaired", "refusal unknown"} <= in_source
     assert in_source | {*DROP_REASONS} <= DROP_CAUSES.keys()
 
 
+@pytest.mark.source_dependent
 def test_every_messaging_counter_has_a_label():
     in_source = strings_in_source(GOSSIP / "messaging", r'counts\[".+?\]|\{"[a-z ]+": dropped\}')
     assert {"sent", "known answers", "in parts"} <= in_source

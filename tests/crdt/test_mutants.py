@@ -4,16 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from tests.crdt.mutants import CONVERGES, MUTANTS, Mutant
-
-# The convergence test may have to search hundreds of histories before it finds a defect.
-CASES = [
-    pytest.param(mutant, marks=pytest.mark.long) if mutant.caught_by is CONVERGES else mutant
-    for mutant in MUTANTS
-]
+from tests.crdt.mutants import MUTANTS, Mutant
 
 
-@pytest.mark.parametrize("mutant", CASES, ids=repr)
+@pytest.mark.long
+@pytest.mark.parametrize("mutant", MUTANTS, ids=repr)
 def test_mutant_is_caught(mutant: Mutant) -> None:
     assert mutant.is_caught(), f"{mutant!r} survives {mutant.check}"
 

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from tests.marks import few
 from tests.sim.unit_test_mutants import CAUGHT_BY, ROOT
 
 
@@ -33,8 +32,9 @@ class MutantPlugin:
             self.failed += report.failed
 
 
+@pytest.mark.source_dependent
 @pytest.mark.parametrize(
-    ("inject", "test"), few(CAUGHT_BY.items(), 5), ids=lambda x: getattr(x, "__name__", "")
+    ("inject", "test"), CAUGHT_BY.items(), ids=lambda x: getattr(x, "__name__", "")
 )
 def test_unit_test_catches_mutant(inject: Callable[[Any], None], test: str) -> None:
     plugin = MutantPlugin(inject)
@@ -43,6 +43,7 @@ def test_unit_test_catches_mutant(inject: Callable[[Any], None], test: str) -> N
     assert plugin.failed > 0
 
 
+@pytest.mark.source_dependent
 @pytest.mark.parametrize("test", sorted({*CAUGHT_BY.values()}))
 def test_named_test_exists(test: str) -> None:
     path, _, name = test.partition("::")

@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from coterie.adapters.host_agent import shared_memory
 from tests.adapters.host_agent import racers
 from tests.adapters.host_agent.hosts import ROOT, WorkerError, freeze, kill
 from tests.releases import LATEST_RELEASE, PACKAGES, extract_release
@@ -18,14 +19,15 @@ from tests.waiting import until
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the memory")
 long = pytest.mark.long
 
-ENDLESS_LEASE = "LEASE_SECONDS = 1.0", "LEASE_SECONDS = 1000.0"
+ENDLESS_LEASE = {"LEASE_SECONDS": 1000.0}
 """Shows that no result depends on the end of the lease."""
-TINY = [("SLOTS = 2**17", "SLOTS = 6"), ("RING_BYTES = 32 * 2**20", "RING_BYTES = 150_000")]
+TINY = {"SLOTS": 6, "RING_BYTES": 150_000}
 """Makes keys collide, and the ring wrap around."""
 SLOW_COPY = "data = memory[start :", "time.sleep(0.005); data = memory[start :"
 """Lets the agent replace a record after a reader has read its slot, even on a busy machine."""
 
 EDITOR = """
+import ast
 from importlib.machinery import SourceFileLoader as Loader
 
 def get_code(self, name, get_code=Loader.get_code):
@@ -34,7 +36,12 @@ def get_code(self, name, get_code=Loader.get_code):
     source = self.get_source(name)
     for old, new in {edits!r}:
         source = source.replace(old, new)
-    return compile(source, self.path, "exec")
+    tree = ast.parse(source)
+    for statement in tree.body:
+        match statement:
+            case ast.Assign([ast.Name(constant)]) if constant in {constants!r}:
+                statement.value = ast.Constant({constants!r}[constant])
+    return compile(ast.fix_missing_locations(tree), self.path, "exec")
 
 Loader.get_code = get_code
 """
@@ -53,13 +60,19 @@ None
 """
 
 
-def edit_source(host, *edits):
-    """Make the processes of `host` replace texts in the two modules as they import them."""
+def edit_source(host, constants, *edits):
+    """Make the processes of `host` set `constants` and replace texts as they import two modules.
+
+    Only a `source_dependent` test may pass `edits`.
+    """
     paths = "adapters/host_agent/shared_memory.py", "adapters/operations/mirror.py"
     source = "".join((ROOT / path).read_text() for path in paths)
+    if missing := constants.keys() - vars(shared_memory).keys():
+        raise LookupError(f"the module has no constants {missing}")
     if any(source.count(old) != 1 for old, _ in edits):
         raise LookupError(f"an edit does not match the source: {edits}")
-    (host.directory / "sitecustomize.py").write_text(EDITOR.format(edits=edits))
+    editor = EDITOR.format(constants=constants, edits=edits)
+    (host.directory / "sitecustomize.py").write_text(editor)
     host.environment["PYTHONPATH"] += f":{host.directory}"
 
 
@@ -75,7 +88,7 @@ def memory_of(agent):
 
 
 def race(host, *bugs, rounds=2, kills=0):
-    edit_source(host, ENDLESS_LEASE, *TINY, *bugs)
+    edit_source(host, ENDLESS_LEASE | TINY, *bugs)
     (host.directory / "versions").write_bytes(bytes(8 * (racers.KEYS + 1)))
     versions = racers.open_versions(host.directory)
     workers = writer, *readers = [host.start_worker(data_dir="data") for _ in range(3)]
@@ -113,7 +126,7 @@ def test_readers_race_a_writer_many_pauses_and_kills(host):
     race(host, rounds=40, kills=4)
 
 
-@long
+@pytest.mark.source_dependent
 def test_slow_readers_race_a_writer(host):
     race(host, SLOW_COPY)
 
@@ -229,7 +242,7 @@ BUGS = {
 }
 
 
-@long
+@pytest.mark.source_dependent
 @pytest.mark.parametrize("bug", BUGS)
 def test_planted_bug_is_caught(host, bug):
     check, *edit = BUGS[bug]
@@ -302,15 +315,15 @@ def test_memory_is_private_and_erase_wipes_it(host):
         assert b"private" not in file.read()
 
 
-@long
+@pytest.mark.source_dependent
 def test_socket_serves_what_the_memory_cannot(host):
-    edit_source(host, ("MAX_READERS = 1024", "MAX_READERS = 1"))
+    edit_source(host, {"MAX_READERS": 1})
     first, second = start(host), start(host)
     first("cache().set('key', 1), share('key'), cache().set('large', 'x' * 2**20)")
     assert first("len(cache().get('large')), peek('large')") == [2**20, None]
     assert second("cache().get('key'), peek('key')") == [1, None]
     host.kill_all()
-    edit_source(host, ('not hasattr(os, "memfd_create")', "True"))
+    edit_source(host, {}, ('not hasattr(os, "memfd_create")', "True"))
     assert start(host)("cache().set('key', 1), cache().get('key'), peek('key')") == [None, 1, None]
 
 

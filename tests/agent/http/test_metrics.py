@@ -5,6 +5,8 @@ import time
 from pathlib import Path
 from urllib.request import urlopen
 
+import pytest
+
 from coterie.agent.http.metrics import (
     DROP_REASONS,
     MAX_CACHES,
@@ -81,6 +83,7 @@ async def test_cache_labels_are_escaped_limited_and_free_of_passwords():
     assert sample(entries, cache="django cache redis://db:6379/1", storage="replicated") == 1
 
 
+@pytest.mark.source_dependent
 def test_drop_reasons_match_gossip_source():
     source = "".join(file.read_text("utf-8") for file in (ROOT / "gossip").rglob("*.py"))
     assert {*re.findall(r'(?:Dropped\(|_drops\[)"([^"]+)"', source)} == {*DROP_REASONS}

@@ -175,6 +175,7 @@ def test_handoff_loses_and_resurrects_no_write(histories):
     assert [seed for seed in range(histories) if not is_history_exact(seed)] == []
 
 
+@pytest.mark.source_dependent
 @pytest.mark.parametrize("variant", UNSAFE_VARIANTS)
 def test_model_catches_unsafe_variant(variant):
     with ExitStack() as bugs:

@@ -131,7 +131,7 @@ def test_archive_keeps_counters_exact(histories):
     assert [seed for seed in range(histories) if not is_history_exact(seed)] == []
 
 
-@pytest.mark.slow
+@pytest.mark.source_dependent
 @pytest.mark.parametrize("variant", UNSAFE_VARIANTS)
 def test_model_catches_unsafe_variant(variant):
     with UNSAFE_VARIANTS[variant].planted():

@@ -10,7 +10,6 @@ import pytest
 from coterie.gossip import MemberSuspected
 from coterie.gossip.messaging.broadcasts import MAX_EVENTS_IN_FLIGHT
 from coterie.sim import Faults, SimError, Simulation
-from tests.marks import few
 from tests.sim.broken_messaging import (
     alters_payloads,
     delivers_events_out_of_order,
@@ -182,17 +181,16 @@ def test_broadcast_run_is_deterministic() -> None:
 # Each broadcast invariant, violated by a mutant.
 
 
+@pytest.mark.source_dependent
 @pytest.mark.parametrize(
     ("inject", "faults", "invariants"),
-    few(
-        [
-            (does_not_forward_events, Faults(), {"heard"}),
-            (delivers_events_twice, UNRELIABLE, {"in-order"}),
-            (delivers_events_out_of_order, UNRELIABLE, {"no-gap", "in-order"}),
-            (does_not_report_lost_events, UNRELIABLE, {"no-gap"}),
-            (alters_payloads, Faults(), {"said"}),
-        ]
-    ),
+    [
+        (does_not_forward_events, Faults(), {"heard"}),
+        (delivers_events_twice, UNRELIABLE, {"in-order"}),
+        (delivers_events_out_of_order, UNRELIABLE, {"no-gap", "in-order"}),
+        (does_not_report_lost_events, UNRELIABLE, {"no-gap"}),
+        (alters_payloads, Faults(), {"said"}),
+    ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
 def test_checker_reports_broadcast_mutant(

@@ -111,6 +111,7 @@ def test_time_in_a_pause_does_not_make_a_write_durable(monkeypatch, running_seco
     assert violated_invariants(sim) == found
 
 
+@pytest.mark.source_dependent
 def test_unsaved_leaves_are_reported_after_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     broken_data.leaves_are_not_saved(monkeypatch)
     sim = formed_cluster()

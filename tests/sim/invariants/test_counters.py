@@ -98,6 +98,7 @@ def test_bounded_counter_is_never_overdrawn() -> None:
     assert {node.bounded("visitors").value for node in outcome.simulation.nodes} == {0}
 
 
+@pytest.mark.source_dependent
 def test_double_spent_rights_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     broken_data.spends_the_rights_of_others(monkeypatch)
     outcome = run_steps(*STOCK[:2], PARTITION, *STOCK[4:])

@@ -5,43 +5,34 @@ from __future__ import annotations
 import re
 from inspect import getsource
 from pathlib import Path
+from pkgutil import resolve_name
 
 import pytest
 
-from coterie.sim.invariants import broadcasts, histories, sharded_counters
 from coterie.sim.invariants.catalog import Exemption
-from coterie.sim.invariants.data import DataChecker
-from coterie.sim.invariants.encryption import EncryptionChecker
-from coterie.sim.invariants.exemptions import Exemptions
-from coterie.sim.invariants.failure_detection import SuspicionsChecker
-from coterie.sim.invariants.membership import MembersChecker
-from coterie.sim.invariants.replays import ReplaysChecker
-from coterie.sim.invariants.sharding import connectivity, durability
-from coterie.sim.invariants.wrong_clocks import WrongClocks
-from coterie.sim.plans import liveness
 
 ROOT = Path(__file__).parents[3]
 MANUAL = ROOT / "docs"
 EXCEPTION_ID = re.compile(r"\b(?:DATA|MEMBER|COORD|SHARD)-\d+\b")
 
-UNCOUNTED_ALLOWANCES = [
-    (Exemptions.is_acknowledged, {"DATA-1", "DATA-3"}),
-    (DataChecker.allow_data_loss, {"DATA-1", "DATA-3"}),
-    (WrongClocks.slack.fget, {"DATA-28"}),
-    (histories._is_live_until, {"DATA-31"}),
-    (MembersChecker._check_stopped_waiting, {"DATA-9"}),
-    (liveness.is_waiting_for_lost_data, {"DATA-10"}),
-    (SuspicionsChecker._check_suspicion, {"MEMBER-2", "MEMBER-17"}),
-    (MembersChecker.check, {"MEMBER-4"}),
-    (liveness.restart_misconfigured, {"MEMBER-8"}),
-    (liveness.repeat_secret_removals, {"MEMBER-8"}),
-    (EncryptionChecker.on_modified, {"MEMBER-18"}),
-    (ReplaysChecker.on_recorded, {"MEMBER-18"}),
-    (broadcasts.BroadcastsChecker.undelivered, {"COORD-2"}),
-    (connectivity, {"SHARD-1"}),
-    (durability, {"MEMBER-14"}),
-    (sharded_counters, {"SHARD-2"}),
-]
+UNCOUNTED_ALLOWANCES = {
+    "invariants.exemptions:Exemptions.is_acknowledged": {"DATA-1", "DATA-3"},
+    "invariants.data:DataChecker.allow_data_loss": {"DATA-1", "DATA-3"},
+    "invariants.wrong_clocks:WrongClocks.slack": {"DATA-28"},
+    "invariants.histories:_is_live_until": {"DATA-31"},
+    "invariants.membership:MembersChecker._check_stopped_waiting": {"DATA-9"},
+    "plans.liveness:is_waiting_for_lost_data": {"DATA-10"},
+    "invariants.failure_detection:SuspicionsChecker._check_suspicion": {"MEMBER-17", "MEMBER-2"},
+    "invariants.membership:MembersChecker.check": {"MEMBER-4"},
+    "plans.liveness:restart_misconfigured": {"MEMBER-8"},
+    "plans.liveness:repeat_secret_removals": {"MEMBER-8"},
+    "invariants.encryption:EncryptionChecker.on_modified": {"MEMBER-18"},
+    "invariants.replays:ReplaysChecker.on_recorded": {"MEMBER-18"},
+    "invariants.broadcasts:BroadcastsChecker.undelivered": {"COORD-2"},
+    "invariants.sharding.connectivity": {"SHARD-1"},
+    "invariants.sharding.durability": {"MEMBER-14"},
+    "invariants.sharded_counters": {"SHARD-2"},
+}
 """The code that relaxes a check without counting an `Exemption`, with the IDs that it must cite."""
 
 
@@ -75,8 +66,10 @@ def test_every_exemption_is_used():
     assert {*Exemption.__members__} - used == set()
 
 
-@pytest.mark.parametrize(
-    ("code", "ids"), UNCOUNTED_ALLOWANCES, ids=lambda value: getattr(value, "__name__", "ids")
-)
-def test_uncounted_allowance_cites_its_exceptions(code, ids):
-    assert ids <= {*EXCEPTION_ID.findall(getsource(code))}
+@pytest.mark.source_dependent
+@pytest.mark.parametrize("name", UNCOUNTED_ALLOWANCES)
+def test_uncounted_allowance_cites_its_exceptions(name):
+    code = resolve_name(f"coterie.sim.{name}")
+    if isinstance(code, property):
+        code = code.fget
+    assert UNCOUNTED_ALLOWANCES[name] <= {*EXCEPTION_ID.findall(getsource(code))}

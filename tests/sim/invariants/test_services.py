@@ -27,6 +27,7 @@ def test_restarted_member_restores_its_services():
     assert run_scenario(Simulation(nodes=3, seed=1)) == ["n1"]
 
 
+@pytest.mark.source_dependent
 @pytest.mark.parametrize(
     "inject", [broken.keeps_services_of_departed_members, broken.restores_deregistered_services]
 )

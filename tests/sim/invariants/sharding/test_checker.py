@@ -113,7 +113,13 @@ def violated_invariants(scenario: Scenario) -> set[str]:
     return {violation.invariant for violation in sim.violations()}
 
 
-@pytest.mark.parametrize(("inject", "scenario", "invariant"), few(CASES))
+@pytest.mark.parametrize("scenario", few([scenario for _, scenario, _ in CASES]))
+def test_correct_protocol_violates_no_invariant(scenario: Scenario) -> None:
+    assert violated_invariants(scenario) == set()
+
+
+@pytest.mark.source_dependent
+@pytest.mark.parametrize(("inject", "scenario", "invariant"), CASES)
 def test_checker_reports_sharding_mutant(
     inject: Callable[[Any], None],
     scenario: Scenario,
