@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator
-from inspect import getsource
 from pathlib import Path
 from typing import Any
 
@@ -15,31 +14,42 @@ from coterie.sim import Simulation
 from coterie.sim.invariants import bounds
 
 DATA = frozenset(
-    "changed_internal_keys changed_keys deadlines extra_contexts newly_expired "
-    "old_loans _held_elsewhere "
-    "unlogged_keys _unlogged_keys stable_keys unsaved_ranges "
-    "by_prefix _added_in_batch _awaited _retained _obsolete _unloaded _unread "
-    "_by_key _deferred_keys _early _entries _followers _hashes _index_slot "
-    "archive_sizes archived_lanes unchecked_parts writer_ids _unscanned_keys _visible_parts "
-    "_chunks _irregular _known _overdue _queues _names_to_correct _expired _queried sweeps "
-    "_log _ranges _recovered _to_prune _unsaved_batches _vector at changed "
-    "ended entries extra hidden history internal log noted pending removals taken "
-    "_removals keys _postponed uncommitted replaced tombstones unlogged unsaved unsent".split()
+    """
+    Absences._unread ArchivedParts._unscanned_keys ArchivedParts._visible_parts BatchIndex._by_key
+    CausalContext._early CompactedLog.stable_keys ContextPruner._to_prune DataHash.uncommitted
+    EntryExpiry._retained EntryExpiry._unconfirmed ErasedParts._obsolete ExpiryIndex._irregular
+    ExpiryIndex.deadlines ExpiryIndex.hidden ExpiryQueue._chunks ExpiryRaces._expired
+    ExpiryRaces._queried KeyIndex._index_slot KeyIndex.changed_keys LaneWriter.archive_sizes
+    LaneWriter.archived_lanes LaneWriter.tombstones LaneWriter.unchecked_parts LaneWriter.writer_ids
+    LeafHashes._hashes MissingMembers._expired NameExpiry._names_to_correct OldLoans._held_elsewhere
+    Persistence._unloaded Persistence.pending Presences._added_in_batch QuotaGrants._known
+    RangeMerger._deferred_keys RangeMerger.unsaved_ranges SavedLog.unsaved ServiceCatalog._followers
+    ShortContexts.replaced StoreRecords._ranges StoreRecords._unsaved_batches Suspicions.ended
+    UpdateLog.history WorkQueues.changed_internal_keys WorkQueues.newly_expired WorkQueues.old_loans
+    WorkQueues.postponed WorkQueues.unlogged_keys WorkQueues.unsaved WorkQueues.unsent
+    """.split()
 )
 """Collections that hold application data or are derived from it, and so have no fixed limit."""
 
 FIXED = frozenset(
-    "_stable _asked pending_probes _residuals _routes _settled "
-    "_paused_until _full_others _priorities "
-    "_buckets _changed _counts _drops _failed _in_flight _latest _links _others "
-    "_owned_hosts _queues _remembered _ring _rtt_samples _table _waiting _work counts "
-    "_callbacks _handlers _member_handlers _steps drops recovered "
-    "effects frames handlers others outcomes requests retained waiting work".split()
+    """
+    BatchIndex._latest BatchIndex._stable Broadcasts.counts BucketQueue._buckets
+    ComponentRunner._steps ContextRequests._asked Dispatcher._handlers Dispatcher._member_handlers
+    EventStream.retained EventStream.waiting Histogram.counts InternalMaps._callbacks Lanes._asked
+    LeaveNotices.pending_probes Membership._failed Membership._full_others Membership._others
+    MergeBuffer._waiting Outbox.effects PeerContext.drops Persistence.recovered ProbeOrder._ring
+    ProbeOrder._waiting Prober.outcomes QuotaResumption._asked Reconnect._owned_hosts Rpc.handlers
+    Rumors.waiting ShardRequests._routes Succession._asked TableHashes._buckets Transport.counts
+    Vivaldi._residuals Vivaldi._rtt_samples
+    """.split()
 )
 """Collections that have a fixed size or a fixed set of keys, or that `bounds` measures under
 another name: the member table through its claims, rumors and links through their count, and the
 backlog through its length.
 """
+
+IN_FLIGHT = frozenset({"Handoff._pending", "MissingMembers._sources", "Succession._pending"})
+"""Collections with one entry for each RPC in flight, whose number `bounds` limits."""
 
 
 def formed_cluster() -> Simulation:
@@ -51,8 +61,8 @@ def formed_cluster() -> Simulation:
     return sim
 
 
-def collection_names(obj: Any, seen: set[int]) -> Iterator[str]:
-    """Yield the name of every collection that is reachable from `obj` through coterie's objects."""
+def collections_of(obj: Any, seen: set[int]) -> Iterator[tuple[Any, str]]:
+    """Yield the owner and attribute of every collection that is reachable from `obj`."""
     if id(obj) in seen:
         return
     seen.add(id(obj))
@@ -60,20 +70,54 @@ def collection_names(obj: Any, seen: set[int]) -> Iterator[str]:
     for name in (*slots, *vars(obj)) if hasattr(obj, "__dict__") else slots:
         value = getattr(obj, name, None)
         if isinstance(value, dict | list | set | deque):
-            yield name
+            yield obj, name
         elif type(value).__module__.startswith(("coterie.gossip", "coterie.crdt")):
-            yield from collection_names(value, seen)
+            yield from collections_of(value, seen)
+
+
+def attributes_read_by_bounds(host: Any, classes: set[type]) -> set[str]:
+    """Return the attributes of `classes` that `bounds` reads as it measures `host`."""
+    read = set()
+
+    def record(obj: Any, name: str) -> Any:
+        read.add(f"{type(obj).__name__}.{name}")
+        return object.__getattribute__(obj, name)
+
+    with pytest.MonkeyPatch.context() as patch:
+        for kind in classes:
+            patch.setattr(kind, "__getattribute__", record)
+        list(bounds.sizes(host, host.process, 3))
+    return read
+
+
+def unlimited_collections(host: Any) -> set[str]:
+    """Return the collections of `host` that are neither measured nor exempt under any name."""
+    found = list(collections_of(host.peer, set()))
+    assert len(found) > 40
+    measured = attributes_read_by_bounds(host, {type(owner) for owner, _ in found})
+    accepted = measured | DATA | FIXED | IN_FLIGHT
+    # Several components can share one collection.
+    names_by_identity = defaultdict(set)
+    for owner, name in found:
+        names_by_identity[id(getattr(owner, name))].add(f"{type(owner).__name__}.{name}")
+    return {
+        name for names in names_by_identity.values() if names.isdisjoint(accepted) for name in names
+    }
 
 
 def test_every_collection_of_a_member_has_a_limit() -> None:
-    peer = formed_cluster()._driver.hosts[0].peer
-    found = set(collection_names(peer, set()))
-    assert len(found) > 40
-    counted = "".join(map(getsource, (bounds, bounds.scale, *bounds.AREAS)))
-    uncounted = {name for name in found - DATA - FIXED if f".{name})" not in counted}
-    assert not uncounted, f"{uncounted} may grow without limit; add a row to sim/invariants/bounds/"
+    unlimited = unlimited_collections(formed_cluster()._driver.hosts[0])
+    assert not unlimited, f"{unlimited} may grow without limit; add a row to sim/invariants/bounds/"
 
 
+@pytest.mark.parametrize("name", ["_leak", "_entries", "_work", "_senders"])
+def test_new_collection_is_found_even_if_another_class_uses_its_name(name: str) -> None:
+    host = formed_cluster()._driver.hosts[0]
+    setattr(host.peer.components.prober, name, [])
+    assert f"Prober.{name}" in unlimited_collections(host)
+
+
+@pytest.mark.source_dependent
 def test_every_row_in_the_package_is_checked_once() -> None:
     host = formed_cluster()._driver.hosts[0]
     paths = Path(bounds.__file__).parent.glob("*.py")
