@@ -97,7 +97,7 @@ async def read_backup(path: Path) -> Data:
         deadlines = read_deadlines(peer.store, now)
         replicated = read_replicated(peer.store, now)
         sharded = read_sharded(path, now)
-        names = dict(peer.shard_names.by_prefix)
+        names = dict(peer.components.shard_names.by_prefix)
         manifest = encode_manifest(peer, len(replicated) - len(names) + len(sharded), now)
         return Data(now, replicated, sharded, names, deadlines, manifest)
 

@@ -81,12 +81,13 @@ class Joins:
         # A node with a fixed port may be the restarted seed of a cluster that will contact it.
         has_well_known_port = self._resources.well_known_ports is not None and not config.observer
         may_be_seed = bool(config.bind_address.port) or has_well_known_port
-        peer.search.has_unresolved_names = self.seeds.has_unresolved_names
-        peer.closed_ports.is_vacant = self._node.system.is_vacant
+        search = peer.components.readiness_check.search
+        search.has_unresolved_names = self.seeds.has_unresolved_names
+        peer.components.closed_ports.is_vacant = self._node.system.is_vacant
         # The search need not await this host's processes, because `LocalSources` tracks them.
         for address in (*self._resources.sibling_addresses, self._options.parent_address):
             if address is not None:
-                peer.closed_ports.add(address)
+                peer.components.closed_ports.add(address)
         if self._node.system.is_cluster_new:
             peer.assume_new_cluster()
             may_be_seed = False
@@ -106,7 +107,7 @@ class Joins:
 
     def is_alone(self) -> bool:
         """Return whether no other member is running, except observers."""
-        return not self._node.started_peer().roster.running_full_members()
+        return not self._node.started_peer().components.roster.running_full_members()
 
     def needs_seeds(self) -> bool:
         """Return whether this node is alone, or may have found only other starting members."""
@@ -118,7 +119,8 @@ class Joins:
         An unresolved join hostname counts as a member to contact, since it may name the cluster.
         """
         peer = self._node.started_peer()
-        return peer.joined and (peer.roster.knows_full_member() or not self.seeds.never_resolved)
+        roster = peer.components.roster
+        return peer.joined and (roster.knows_full_member() or not self.seeds.never_resolved)
 
     async def join(self, addresses: Sequence[str]) -> None:
         """Resolve `addresses` and send join requests to them. See `Node.join`."""

@@ -336,7 +336,7 @@ class Driver:
             peer = host.boot(self.seed, self.operator.configured_secret(), self.queue.now)
             peer.on_write = partial(self._on_write, host, peer)
             peer.store.set_callbacks(frozen_error=lambda _: _exited_error(host))
-            peer.quotas.expect(list(self.hosts_by_name))
+            peer.components.quotas.expect(list(self.hosts_by_name))
             self.checkers.on_start(host, peer, self.queue.now)
             peer.start(host.clocks.monotonic(), join, has_fixed_port=host.boots > 1)
         except CrdtError as error:

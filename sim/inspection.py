@@ -46,21 +46,22 @@ def inspect(node: Handle) -> bool:
         if not is_consistent:
             detail = f"the views of {subject} differ"
             driver.checkers.report(Rule.CONSISTENT_STATE, host.name, driver.queue.now, detail)
-    peer.keys.request_secret_ids()
+    peer.components.keys.request_secret_ids()
     node._perform_effects(peer)
     return True
 
 
 def _member_checks(peer: Peer) -> Checks:
     members = peer.members()
-    absent = peer.roster.absent()
+    roster = peer.components.roster
+    absent = roster.absent()
     others = [member for member in members if member.name != peer.name]
     running = {member.name for member in others if member.state in ("alive", "suspect")}
     failed = {member.name for member in (*others, *absent) if member.state == "failed"}
-    yield "the states", peer.roster.count_states() == Counter(m.state for m in (*members, *absent))
-    yield "the running members", set(peer.roster.running()) == running
-    yield "the failed members", set(peer.roster.failed()) == failed
-    yield "the number of members", peer.roster.count_others()[0] == len(others)
+    yield "the states", roster.count_states() == Counter(m.state for m in (*members, *absent))
+    yield "the running members", set(roster.running()) == running
+    yield "the failed members", set(roster.failed()) == failed
+    yield "the number of members", roster.count_others()[0] == len(others)
     yield "the acknowledgements", set(peer.held_by(peer.context())) <= {m.name for m in others}
     yield "the unreachable members", peer.failed_probes().keys() <= running
     yield "convergence", peer.joined or not peer.converged()
@@ -72,9 +73,9 @@ def _member_checks(peer: Peer) -> Checks:
 
 
 def _coordination_checks(peer: Peer) -> Checks:
-    presences = peer.presences
-    elections = peer.elections
-    ownership = peer.ownership
+    presences = peer.components.presences
+    elections = peer.components.elections
+    ownership = peer.components.ownership
     for topic, count in presences.topics().items():
         entries = presences.entries(topic)
         yield topic, count == presences.count(topic) == len(entries)
@@ -83,17 +84,17 @@ def _coordination_checks(peer: Peer) -> Checks:
         leader = elections.leader(name)
         yield name, leader is None or leader[0] in elections.candidates(name)
     for limit in map(rate_limit_key, ("calls", "logins")):
-        yield "a rate limit", min(peer.rate_counters.counted(limit, WINDOW_NS)) >= 0
+        yield "a rate limit", min(peer.components.rate_counters.counted(limit, WINDOW_NS)) >= 0
         yield (
             "a quota",
-            peer.exact_limits.left(limit, WINDOW_NS, HITS_PER_WINDOW) <= HITS_PER_WINDOW,
+            peer.components.exact_limits.left(limit, WINDOW_NS, HITS_PER_WINDOW) <= HITS_PER_WINDOW,
         )
     for key in ("north", "east", "south", "west", 7):
         yield "an owner", ownership.owners(key, 2)[:1] == [ownership.owner(key)]
 
 
 def _service_checks(peer: Peer) -> Checks:
-    services = peer.services
+    services = peer.components.services
     for name in services.names():
         for instance in services.find_instances(name):
             yield name, services.find_provider(instance.id) is not None
@@ -121,12 +122,12 @@ def _data_checks(peer: Peer, host: Host) -> Checks:
         for entry in ("visitor-0", "visitor-1", "cardamom-0", "cardamom-1"):
             is_known = _is_known_to_ends_at(entries, entry)
             yield f"the expiry of {entry}", is_known == (entry in entries)
-    peer.rebalancer.check()
-    view = peer.rebalancer.view()
-    yield "the shards", view.held == peer.rebalancer.replicas.complete.bit_count()
+    peer.components.rebalancer.check()
+    view = peer.components.rebalancer.view()
+    yield "the shards", view.held == peer.components.rebalancer.replicas.complete.bit_count()
     for number, key in map(shard_key_of, ("paprika-0", "paprika-1")):
-        is_served = peer.shard_coordinator.reader.get_local(number, key) is not None
-        yield "a shard", not is_served or peer.rebalancer.replicas.is_complete(number)
+        is_served = peer.components.shard_coordinator.reader.get_local(number, key) is not None
+        yield "a shard", not is_served or peer.components.rebalancer.replicas.is_complete(number)
     # A watch that resumes from the previous inspection must report every key written since.
     if host.watch_position is not None:
         position, seen = host.watch_position

@@ -123,7 +123,7 @@ def notice_exit(node: Handle, other: str) -> bool:
 def lose_services(node: Handle) -> bool:
     """Remove the service records of the other running members. Return False if there are none."""
     peer = node._unpaused_peer()
-    services = peer.services
+    services = peer.components.services
     others = peer.components.membership.others()
     keys = [
         key for other in others for key in services._records_by_provider.get(provider_of(other), ())

@@ -234,7 +234,7 @@ class Handle(NamedValues):
         """Add `entry`, owned by this process, to the presence topic `topic`."""
         peer = self._unpaused_peer()
         self._record_action(f"{entry} arrives in {topic}")
-        peer.presences.add(topic, entry)
+        peer.components.presences.add(topic, entry)
         self._driver.checkers.coordination.on_entry_added(self._host, topic, entry)
         return True
 
@@ -244,19 +244,19 @@ class Handle(NamedValues):
         if not self._driver.checkers.coordination.remove_entry(self._host, topic, entry):
             return False
         self._record_action(f"{entry} departs from {topic}")
-        peer.presences.remove(topic, entry)
+        peer.components.presences.remove(topic, entry)
         return True
 
     def present(self, topic: str) -> list[Any]:
         """Return the entries of a presence topic in this node's view."""
-        return self._peer().presences.entries(topic)
+        return self._peer().components.presences.entries(topic)
 
     def offer(self, name: str) -> bool:
         """Register an instance of the service `name`, replacing this node's previous instance."""
         peer = self._unpaused_peer()
         record = self._driver.checkers.services.register(self._host, peer, name)
         self._record_action(f"offers {name} as {record.port}")
-        peer.services.put(name, record)
+        peer.components.services.put(name, record)
         return True
 
     def withdraw(self, name: str) -> bool:
@@ -265,16 +265,17 @@ class Handle(NamedValues):
         if not self._driver.checkers.services.deregister(self._host, peer, name):
             return False
         self._record_action(f"withdraws {name}")
-        peer.services.delete(name)
+        peer.components.services.delete(name)
         return True
 
     def offering(self, name: str) -> list[str]:
         """Return the nodes known to provide the service `name`, including recently failed nodes."""
-        return sorted(instance.member for instance in self._peer().services.find_instances(name))
+        services = self._peer().components.services
+        return sorted(instance.member for instance in services.find_instances(name))
 
     def owner(self, key: str) -> str | None:
         """Return the name of the node that owns `key` in this node's view."""
-        return self._peer().ownership.owner(key)
+        return self._peer().components.ownership.owner(key)
 
     def stand(self, name: str, *, majority: bool = False) -> bool:
         """Become a candidate in the election `name`. Return False if already a candidate."""
@@ -290,7 +291,7 @@ class Handle(NamedValues):
                 checker.on_elected(self._host, peer, candidacies[name], now)
 
         self._record_action(f"stands for {name}")
-        candidacies[name] = peer.elections.campaign(
+        candidacies[name] = peer.components.elections.campaign(
             name, self._clock, majority=majority, notify=on_change
         )
         self._perform_effects(peer)
@@ -302,13 +303,13 @@ class Handle(NamedValues):
         if not self._is_candidate(name):
             return False
         self._record_action(f"resigns from {name}")
-        peer.elections.resign(self._candidacies()[name])
+        peer.components.elections.resign(self._candidacies()[name])
         self._perform_effects(peer)
         return True
 
     def leader(self, name: str) -> str | None:
         """Return the leader of the election `name` in this node's view, or None."""
-        leadership = self._peer().elections.leader(name)
+        leadership = self._peer().components.elections.leader(name)
         return None if leadership is None else leadership[0]
 
     def leads(self, name: str) -> bool:
@@ -344,7 +345,8 @@ class Handle(NamedValues):
         key = rate_limit_key(name)
         self._record_action(f"{n} uses of {name}")
         if not exact:
-            is_admitted = peer.rate_counters.add(key, window_ns, n, HITS_PER_WINDOW) is not None
+            rate_counters = peer.components.rate_counters
+            is_admitted = rate_counters.add(key, window_ns, n, HITS_PER_WINDOW) is not None
             if is_admitted:
                 checker.on_approximate_hits(
                     host, peer, limit, n, driver.queue.now, fault_free=driver.recorder.is_fault_free
@@ -356,7 +358,8 @@ class Handle(NamedValues):
             if hit is not None and hit.admitted:
                 checker.on_exact_hits(host, peer, limit, n, driver.queue.now)
 
-        hit = peer.exact_limits.hit(key, window_ns, HITS_PER_WINDOW, n, self._clock, on_decided)
+        exact_limits = peer.components.exact_limits
+        hit = exact_limits.hit(key, window_ns, HITS_PER_WINDOW, n, self._clock, on_decided)
         # The hit may have been decided synchronously, before `hit` was assigned.
         on_decided()
         self._perform_effects(peer)
@@ -398,11 +401,12 @@ class Handle(NamedValues):
         """
         peer = self._unpaused_peer()
         key = self._driver.operator.secret_of(secret)
-        is_keyring_full = len(peer.keys.ring.secrets) == MAX_SECRETS
-        if key in peer.keys.ring.secrets or is_keyring_full or not self._is_keyring_complete():
+        keys = peer.components.keys
+        is_keyring_full = len(keys.ring.secrets) == MAX_SECRETS
+        if key in keys.ring.secrets or is_keyring_full or not self._is_keyring_complete():
             return False
         self._record_action(f"adds the secret {secret}")
-        peer.keys.add(key, self._clock)
+        keys.add(key, self._clock)
         self._after_keyring_change(peer)
         return True
 
@@ -418,12 +422,13 @@ class Handle(NamedValues):
         key = self._driver.operator.secret_of(secret)
         if not self._is_keyring_complete():
             return False
-        if set(peer.keys.ring.secrets) <= {key} or key not in peer.keys.ring.secrets:
+        keys = peer.components.keys
+        if set(keys.ring.secrets) <= {key} or key not in keys.ring.secrets:
             return False
-        if peer.keys.unsynced_members():
+        if keys.unsynced_members():
             return False
         self._record_action(f"removes the secret {secret}")
-        peer.keys.remove(key, self._clock)
+        keys.remove(key, self._clock)
         self._after_keyring_change(peer)
         return True
 
@@ -438,13 +443,14 @@ class Handle(NamedValues):
         """
         peer = self._unpaused_peer()
         key = self._driver.operator.secret_of(secret)
-        if name == self.name or key in peer.keys.ring.secrets or not self._is_keyring_complete():
+        keys = peer.components.keys
+        if name == self.name or key in keys.ring.secrets or not self._is_keyring_complete():
             return False
         self._record_fault(Kind.SAY, f"expels {name} with the secret {secret}")
         self._driver.operator.expelled.add(name)
         self._driver.checkers.sharding.connectivity.expelled.add(name)
         self._driver.checkers.on_forced_leave(self._driver.member_of(name))
-        peer.keys.expel([self._driver.member_of(name)], key, self._clock)
+        keys.expel([self._driver.member_of(name)], key, self._clock)
         self._after_keyring_change(peer)
         return True
 
@@ -453,7 +459,7 @@ class Handle(NamedValues):
 
         A keyring omits members that this node does not know, or that were forced to leave.
         """
-        keys = self._peer().keys
+        keys = self._peer().components.keys
         listed = {claim.name for claim in keys._all_claims() if keys._should_list(claim)}
         hosts = self._driver.hosts
         expelled = self._driver.operator.expelled

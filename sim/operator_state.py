@@ -51,7 +51,10 @@ class OperatorState:
         # A keyring change clears `is_intact`, so an intact network still has the initial secret.
         if self._network.is_intact or self.expelled:
             return self.initial_secret
-        rings = [process.peer.keys.ring for process in self._checkers.exemptions.by_host.values()]
+        rings = [
+            process.peer.components.keys.ring
+            for process in self._checkers.exemptions.by_host.values()
+        ]
         # Of concurrent keyrings, the one with the highest `order` wins.
         valid = list(max(rings, key=lambda ring: ring.order).secrets) if rings else []
         if valid and self.initial_secret not in valid:

@@ -35,12 +35,12 @@ def put_erasable(node: Handle, key: str) -> bool:
     full_key = map_prefix(ERASABLE_MAP) + encode_key(key)
 
     def put(now: int) -> None:
-        peer.shard_names.add(ERASABLE_MAP)
+        peer.components.shard_names.add(ERASABLE_MAP)
         node._driver.checkers.sharding.reads.on_key_written(
             node._host, (shard_of(full_key), full_key)
         )
         deadline = now + SHARD_REQUEST_TIMEOUT_NS
-        peer.shard_coordinator.put(
+        peer.components.shard_coordinator.put(
             shard_of(full_key), full_key, node.name, NO_TTL, deadline, now, lambda *_: None
         )
 
@@ -51,15 +51,15 @@ def put_erasable(node: Handle, key: str) -> bool:
 def erase(node: Handle, key: str | None) -> bool:
     """Erase `ERASABLE_MAP` or one entry at all members. Return False if the map is unknown."""
     peer = node._unpaused_peer()
-    if not peer.shard_names.matching(ERASABLE_MAP):
+    if not peer.components.shard_names.matching(ERASABLE_MAP):
         return False
-    eraser = peer.shard_eraser
+    eraser = peer.components.shard_eraser
     selectors = [selector_for(ERASABLE_MAP, key)]
     selection = Selection(selectors)
     until = peer.store.clock.current_time()
 
     def erase_entries(now: int) -> None:
-        for shard_id in list(peer.rebalancer.replicas.by_shard):
+        for shard_id in list(peer.components.rebalancer.replicas.by_shard):
             eraser.erase(shard_id, selection, until)
         eraser.discard_buffers(selection, until, now)
         # Each other member applies the erasure when it receives the replicated record of it.
@@ -73,7 +73,7 @@ def erase(node: Handle, key: str | None) -> bool:
         erasure = Erasure(node._driver.queue.now, updates, prefix, full_key, until)
         node._driver.checkers.erasures.on_erased(erasure, others)
         if key is None:
-            peer.shard_names.remove(ERASABLE_MAP)
+            peer.components.shard_names.remove(ERASABLE_MAP)
 
     _with_shards(node, f"erase {key or 'all'} of {ERASABLE_MAP}", erase_entries)
     return True
@@ -84,7 +84,7 @@ def back_up(node: Handle, key: str) -> bool:
 
     The node asks a replica which updates it has, and fetches until the snapshot covers them.
     """
-    requests = node._unpaused_peer().shard_snapshots
+    requests = node._unpaused_peer().components.shard_snapshots
     shard_id, _ = shard_key_of(key)
     snapshot = empty_snapshot()
     sources = _complete_replicas(node, shard_id)
@@ -112,7 +112,7 @@ def restore(node: Handle, key: str) -> bool:
     The node asks each complete replica which updates it has, sends the missing ones, and asks the
     replica to flush them.
     """
-    requests = node._unpaused_peer().shard_snapshots
+    requests = node._unpaused_peer().components.shard_snapshots
     shard_id, _ = shard_key_of(key)
     snapshot = node._driver.operator.shard_snapshots.get(shard_id)
     if snapshot is None:
@@ -134,7 +134,7 @@ def restore(node: Handle, key: str) -> bool:
 
 
 def _complete_replicas(node: Handle, shard_id: int) -> list[str]:
-    placement = node._unpaused_peer().rebalancer.placement
+    placement = node._unpaused_peer().components.rebalancer.placement
     placement.refresh()
     return list(placement.complete_replica_members(shard_id))
 

@@ -26,7 +26,7 @@ def find_minority(node: Node, unresponsive: Iterable[str]) -> Minority | None:
     current counts, and treats the members in `unresponsive` as missing.
     """
     quorum = node.quorum
-    roster = internal_api.peer(node).roster
+    roster = internal_api.peer(node).components.roster
     silent = set(unresponsive) & set(roster.running_full_members())
     present = quorum.present - roster.count_acks("majority", silent).received
     # An observer that is alone expects no members.

@@ -25,9 +25,9 @@ MAX_MANIFEST_MEMBERS = 32
 
 def has_complete_data(peer: Peer) -> bool:
     """Return whether a backup that `peer` begins now has the data of an established cluster."""
-    lacks_shards = peer.placement.is_used and peer.rebalancer.readiness.is_new
+    lacks_shards = peer.components.placement.is_used and peer.components.rebalancer.readiness.is_new
     is_observer = peer.components.membership.me.is_observer
-    return peer.cluster_data.has_data() and not lacks_shards and not is_observer
+    return peer.components.cluster_data.has_data() and not lacks_shards and not is_observer
 
 
 def encode_manifest(peer: Peer, entries: int, taken_at: int, *, is_complete: bool = False) -> bytes:

@@ -29,10 +29,10 @@ class TimerScope:
         """Schedule `action` for time `at` (ns), replacing any timer with the same `key`."""
         timers = self._timers
         key = (self._owner, key)
-        timers.sequence += 1
+        timers._sequence += 1
         timers.has_new = True
         is_moved = key in timers._live
-        timer = (at, timers.sequence, key, action)
+        timer = (at, timers._sequence, key, action)
         timers._live[key] = timer
         heappush(timers._heap, timer)
         if is_moved:
@@ -64,10 +64,10 @@ class Timers(TimerScope):
         self._heap: list[Timer] = []
         self._live: dict[Hashable, Timer] = {}
         """The timers that are set. Each is in `_heap`, whose top entry is never stale."""
-        self.sequence = 0
+        self._sequence = 0
         """The sequence number of the latest timer."""
-        self.sequence_before_step = 0
-        """`sequence` at the end of the previous `Peer` call. Later timers are new."""
+        self._sequence_before_step = 0
+        """`_sequence` at the end of the previous `Peer` call. Later timers are new."""
         self.has_new = False
         """Whether any timer has been set since the previous `Peer` call."""
         self.next: int | None = None
@@ -81,12 +81,19 @@ class Timers(TimerScope):
         """Move the timers that were just set for a past time to `now`, or they would seem late."""
         while self.next is not None and self.next < now:
             _, sequence, key, action = self._heap[0]
-            if sequence <= self.sequence_before_step:
+            if sequence <= self._sequence_before_step:
                 return
             moved = (now, sequence, key, action)
             self._live[key] = moved
             heappush(self._heap, moved)
             self._drop_stale()
+
+    def finish_step(self, now: int) -> None:
+        """Clamp the new timers at the end of a `Peer` call, and stop treating them as new."""
+        if self.next is not None and self.next < now:
+            self.clamp_new(now)
+        self._sequence_before_step = self._sequence
+        self.has_new = False
 
     def due(self, now: int) -> Iterator[Action]:
         """Remove and yield the callbacks that are due by `now`, including newly scheduled ones."""

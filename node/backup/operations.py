@@ -32,7 +32,7 @@ def backup_contents(node: NodeContext, *, sharded: bool) -> AsyncGenerator[bytes
             quorum.expected,
             extra=log_event("data.minority_backup", "present", "expected"),
         )
-    node.apply(peer.rate_counters.publish_held)
+    node.apply(peer.components.rate_counters.publish_held)
     peer.store.set_callbacks(on_change=node.subscribers.watchers.notice)
     keys = _backup_keys(node)
     mac_key = keys[-1] if keys else b""
@@ -65,7 +65,7 @@ def _backup_keys(node: NodeContext) -> tuple[bytes, ...]:
 
     A cluster without a secret has none, because anyone could derive its key.
     """
-    return node.active_peer().keys.ring.secrets if node.config.secret_bytes else ()
+    return node.active_peer().components.keys.ring.secrets if node.config.secret_bytes else ()
 
 
 def _on_restore_progress(node: NodeContext) -> None:

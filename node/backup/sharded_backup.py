@@ -65,7 +65,7 @@ class SnapshotReader:
         """
         if (
             self._calls.placement().is_used
-            or self._calls.active_peer().rebalancer.replicas.by_shard
+            or self._calls.active_peer().components.rebalancer.replicas.by_shard
         ):
             await self._locate(range(shard_numbers.SHARDS) if shard_ids is None else shard_ids)
         return bool(self._sources)
@@ -103,12 +103,14 @@ class SnapshotReader:
         # `UNSEEN_SUMMARY` matches no replica.
         summaries: dict[str, dict[int, bytes]] = {peer.name: {}}
         if self._is_partial:
-            summaries[peer.name] = dict.fromkeys(peer.rebalancer.replicas.by_shard, UNSEEN_SUMMARY)
+            summaries[peer.name] = dict.fromkeys(
+                peer.components.rebalancer.replicas.by_shard, UNSEEN_SUMMARY
+            )
         if peer.has_caught_up:
             for shard_id in shard_ids:
                 for name in placement.complete_replica_members(shard_id):
                     summaries.setdefault(name, {})[shard_id] = UNSEEN_SUMMARY
-        compare = peer.shard_snapshots.compare
+        compare = peer.components.shard_snapshots.compare
         responses = await self._calls.gather(
             [partial(compare, *request) for request in summaries.items()]
         )
@@ -189,7 +191,7 @@ class SnapshotReader:
             number: self._started[number] if number in self._started else empty_snapshot()
             for number in dict.fromkeys((first, *islice(others, max_others)))
         }
-        fetch = self._calls.active_peer().shard_snapshots.fetch
+        fetch = self._calls.active_peer().components.shard_snapshots.fetch
         (advanced,) = await self._calls.gather([partial(fetch, name, snapshots)])
         for number in advanced or ():
             self._started[number] = snapshots[number]

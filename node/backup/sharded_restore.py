@@ -89,7 +89,7 @@ class ShardRestore:
         self._writer_table = read_writer_table(file)
         """The dots that the snapshots omit from their causal contexts, to save space."""
         self._options = options
-        known_names = {*names, *calls.active_peer().shard_names.by_prefix.values()}
+        known_names = {*names, *calls.active_peer().components.shard_names.by_prefix.values()}
         self._names = {map_prefix(name): name for name in options.only or known_names}
         """The names of the selected maps, by prefix."""
         self._is_needed = options.only is None or not known_names.isdisjoint(options.only)
@@ -198,7 +198,7 @@ class ShardRestore:
             return
         # Start to take part in sharding, and wait until the other members have announced that they
         # take part too.
-        self._calls.run(self._calls.active_peer().rebalancer.participate)
+        self._calls.run(self._calls.active_peer().components.rebalancer.participate)
         await self._wait_until(lambda: self._calls.placement().knows_participants)
         unreachable_mask = self._calls.placement().unreachable()
         if any(unreachable_mask >> shard_id & 1 for shard_id in self._positions):
@@ -213,7 +213,7 @@ class ShardRestore:
     def _unreachable_error(self) -> CopiesUnreachable:
         placement = self._calls.placement()
         problem = "cannot restore the sharded maps"
-        if reason := self._calls.active_peer().cluster_data.wait_reason():
+        if reason := self._calls.active_peer().components.cluster_data.wait_reason():
             remedy = "use a ready member; in an empty cluster, start one with `--bootstrap true`"
             return CopiesUnreachable(problem, why=reason, remedy=remedy)
         if placement.unreachable() and (awaited := placement.awaited()):
@@ -319,7 +319,7 @@ class ShardRestore:
         part. The response to a push does not show its effect, so these members are compared again.
         Finally, the members that have a whole snapshot save it to disk.
         """
-        requests = self._calls.active_peer().shard_snapshots
+        requests = self._calls.active_peer().components.shard_snapshots
         before = await self._compare(by_name)
         # A replica reports what it has seen only if it lacks a part of the snapshot.
         missing = {
@@ -352,7 +352,7 @@ class ShardRestore:
 
         Return whether `confirmed` has changed.
         """
-        flush = self._calls.active_peer().shard_snapshots.flush
+        flush = self._calls.active_peer().components.shard_snapshots.flush
         stored = {
             name: shard_ids
             for name, states in replicas.items()
@@ -376,7 +376,7 @@ class ShardRestore:
         and their maps need a name. Merging the backup's replicated store is not enough, because a
         name that has been erased stays erased.
         """
-        registered = self._calls.active_peer().shard_names.by_prefix
+        registered = self._calls.active_peer().components.shard_names.by_prefix
         if self._names.keys() <= registered.keys():
             return
         for key in snapshot.all_keys():
@@ -384,14 +384,14 @@ class ShardRestore:
                 self._register_name_of(key)
 
     def _register_name_of(self, key: bytes) -> None:
-        names = self._calls.active_peer().shard_names
+        names = self._calls.active_peer().components.shard_names
         prefix = key[:MAP_PREFIX_BYTES]
         if prefix in self._names and prefix not in names.by_prefix:
             self._calls.run(lambda _: names.add(self._names[prefix]))
 
     async def _compare(self, by_name: dict[str, Snapshots]) -> ReplicaStates:
         """Compare each member's replicas with its snapshots. Unresponsive members are omitted."""
-        compare = self._calls.active_peer().shard_snapshots.compare
+        compare = self._calls.active_peer().components.shard_snapshots.compare
         responses = await self._calls.gather(
             [
                 partial(
@@ -435,7 +435,7 @@ class ShardRestore:
         on_done: Callable[[Any, int], None],
         now: int,
     ) -> None:
-        cancel = self._calls.active_peer().shard_coordinator.put(
+        cancel = self._calls.active_peer().components.shard_coordinator.put(
             shard_id,
             write.key,
             value_of(write.payload),

@@ -247,7 +247,7 @@ class ReplicatedCache:
 
     def _arbiter_of(self, key: str | bytes) -> Claim | None:
         """Return the member record of the arbiter of `key`, or None if this member decides."""
-        arbiter: Claim | None = self._runtime.active_peer().cache_arbiter.arbiter_of(key)
+        arbiter: Claim | None = self._runtime.active_peer().components.cache_arbiter.arbiter_of(key)
         return arbiter
 
     async def add_in_cluster(self, key: str, value: bytes | int, ttl: float | None) -> bool:
@@ -353,7 +353,7 @@ class ReplicatedCache:
         decisions: list[Any] = []
         now = runtime.now()
         deadline = now + round(ARBITER_TIMEOUT_SECONDS * NS)
-        send = runtime.active_peer().cache_arbiter.request
+        send = runtime.active_peer().components.cache_arbiter.request
         cancel = runtime.apply(send, arbiter, request, deadline, now, decisions.append)
         try:
             runtime.apply(runtime.active_peer().flush, now)

@@ -42,8 +42,9 @@ class LostWritesError(NodeError):
 
 def require_service(peer: Peer, action: str) -> None:
     """Raise `CopiesUnreachable` if `peer` is an observer that has not reached its service."""
-    state = peer.observer_state
-    if state.is_active and not state.has_synced() and not peer.roster.running_full_members():
+    state = peer.components.observer
+    roster = peer.components.roster
+    if state.is_active and not state.has_synced() and not roster.running_full_members():
         raise CopiesUnreachable(
             f"cannot {action}",
             why="this observer has not reached a full member, and does not read `data_dir`",

@@ -85,7 +85,7 @@ class Candidate:
         self._on_changed = changed
         self._updated = trio.Event()
         self._term: Term | None = None
-        campaign = runtime.active_peer().elections.campaign
+        campaign = runtime.active_peer().components.elections.campaign
         self._candidacy: Candidacy = runtime.apply(
             campaign, name, clock(), majority=majority, notify=self._on_update
         )
@@ -106,7 +106,8 @@ class Candidate:
         self._on_lost = lambda: None
         # A node that has left has already given up its leadership.
         with suppress(NodeClosed):
-            self._runtime.apply(self._runtime.active_peer().elections.resign, self._candidacy)
+            elections = self._runtime.active_peer().components.elections
+            self._runtime.apply(elections.resign, self._candidacy)
 
     @property
     def term(self) -> elections.Term | None:

@@ -123,7 +123,7 @@ class Limiter(LimiterBase):
         """
         if type(n) is not int or n < 1:
             check_count(n)
-        total = self._peer().rate_counters.add(
+        total = self._peer().components.rate_counters.add(
             self._hash_key(key), self._window_ns, n, self._rate, is_sliding=self._is_sliding
         )
         admitted = total is not None
@@ -131,7 +131,7 @@ class Limiter(LimiterBase):
         return admitted
 
     def _predict_count(self, key: Any = "", n: int = 1) -> int:
-        current, _previous = self._peer().rate_counters.counted(
+        current, _previous = self._peer().components.rate_counters.counted(
             self._hash_key(key), self._window_ns
         )
         return current + n
@@ -143,7 +143,7 @@ class Limiter(LimiterBase):
         The total that the members keep saturates at 2**63 - 1.
         """
         check_count(n)
-        counted = self._peer().rate_counters.add(
+        counted = self._peer().components.rate_counters.add(
             self._hash_key(key), self._window_ns, n, rate=self._rate
         )
         assert counted is not None, "an unlimited add cannot be rejected"
@@ -153,7 +153,7 @@ class Limiter(LimiterBase):
     @reads
     def counted(self, key: Any = "") -> tuple[int, int]:
         """Return the number of hits for `key` in the current window and in the previous window."""
-        return self._peer().rate_counters.counted(self._hash_key(key), self._window_ns)
+        return self._peer().components.rate_counters.counted(self._hash_key(key), self._window_ns)
 
     def remaining(self, key: Any = "") -> int:
         """Return how many more hits `key` is allowed in the current window."""
@@ -163,7 +163,8 @@ class Limiter(LimiterBase):
     @mutator(if_reentrant=None)
     def reset(self, key: Any = "") -> None:
         """Reset the count for `key`, for example after a successful login."""
-        self._peer().rate_counters.reset(self._hash_key(key), self._window_ns, self._rate)
+        rate_counters = self._peer().components.rate_counters
+        rate_counters.reset(self._hash_key(key), self._window_ns, self._rate)
 
 
 @uninterrupted
@@ -185,7 +186,7 @@ class ExactLimiterBase(LimiterBase):
     def _take_local(self, key: Any, n: int) -> bool | None:
         """Try to use this member's own share. Returns None if quota must be borrowed."""
         check_count(n)
-        admitted = self._peer().exact_limits.take(
+        admitted = self._peer().components.exact_limits.take(
             self._hash_key(key), self._window_ns, self._rate, n
         )
         if admitted is not None:
@@ -198,7 +199,7 @@ class ExactLimiterBase(LimiterBase):
         runtime = self._runtime()
         decided = trio.Event()
         peer = self._peer()
-        shares = peer.exact_limits
+        shares = peer.components.exact_limits
         key = self._hash_key(key)
         hit = runtime.apply(shares.hit, key, self._window_ns, self._rate, n, clock(), decided.set)
         try:
@@ -219,7 +220,8 @@ class ExactLimiterBase(LimiterBase):
     @reads
     def remaining(self, key: Any = "") -> int:
         """Return what is left of this member's own share. Other members may have more."""
-        return self._peer().exact_limits.left(self._hash_key(key), self._window_ns, self._rate)
+        exact_limits = self._peer().components.exact_limits
+        return exact_limits.left(self._hash_key(key), self._window_ns, self._rate)
 
 
 @uninterrupted

@@ -53,7 +53,7 @@ class EffectLog:
         # When a local group shuts down, one process is always last, so do not warn about it.
         is_last = warning.kind == "last copy" or (
             warning.kind == "last holder"
-            and not self._node.started_peer().roster.running_full_members()
+            and not self._node.started_peer().components.roster.running_full_members()
         )
         if is_last and self._resources.group is not None:
             level = logging.INFO

@@ -26,7 +26,7 @@ class Conflict(NamedTuple):
 
 def added_host_checks(peer: Peer, scheduler: Checks, checks: Tables) -> list[Check]:
     """Return the host's checks that were added at run time, unless `checks` replaces them."""
-    record = peer.services.get(HOST_RECORD_ID) or EMPTY_HOST_RECORD
+    record = peer.components.services.get(HOST_RECORD_ID) or EMPTY_HOST_RECORD
     previous_ids = record.private_fields.get("settings")
     replaced = [*checks, *(previous_ids if isinstance(previous_ids, list) else ())]
     return [check for check in scheduler.of_instance(HOST_RECORD_ID) if check.id not in replaced]
@@ -41,7 +41,7 @@ def find_conflicts(
     free_checks = definitions.MAX_CHECKS_PER_MEMBER - len(setting_by_id)
     free_instances = definitions.MAX_INSTANCES - len(services)
     setting_by_id |= dict.fromkeys(checks, "checks")
-    for instance, record in peer.services.local_instances().items():
+    for instance, record in peer.components.services.local_instances().items():
         if instance in services or record.private_fields.get("settings"):
             continue
         ids = {check.id for check in scheduler.of_instance(instance)}

@@ -138,7 +138,7 @@ class CallerCommits:
         has_other_work = self._driver.has_effects or peer.components.persistence.waiters
         if disk is None or not disk.is_idle or has_other_work or not self._is_alone():
             return False
-        peer.commits.emit(round(self._clock.current_time() * NS))
+        peer.components.commits.emit(round(self._clock.current_time() * NS))
         effects = [effect for effect in peer.effects() if isinstance(effect, Persist)]
         disk.lend(record for effect in effects for record in effect.records)
         for effect in effects:

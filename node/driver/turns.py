@@ -72,7 +72,7 @@ class Turns:
         self._is_real_time = isinstance(sock, socket | TwoSockets)
         """False in a simulation, where work takes no time, so that neither problem arises."""
         if self._is_real_time:
-            peer.pacer.max_slices = MAX_SLICES_PER_DRAIN
+            peer.components.pacer.max_slices = MAX_SLICES_PER_DRAIN
         self._drained_at = 0
         """When the driver last finished reading the socket."""
         self._cpu_ns_at_drain = 0
@@ -85,7 +85,7 @@ class Turns:
 
     def on_turn_start(self, now: int) -> None:
         """Measure the application's step, which ends at `now`."""
-        pacer = self._peer.pacer
+        pacer = self._peer.components.pacer
         self._extension_ns = 0
         if not (pacer.busy_slices and self._is_real_time and pacer.has_many_writes):
             return
@@ -96,7 +96,7 @@ class Turns:
 
     def finish_turn(self) -> None:
         """Run the turn's extra work, and record that the application's next step begins."""
-        pacer = self._peer.pacer
+        pacer = self._peer.components.pacer
         if pacer.postponed_slices:
             self._run_postponed_slices(merges=self._extension_ns > 0)
         if self._extension_ns and self._peer.phase != "left":
@@ -110,7 +110,7 @@ class Turns:
 
         With `merges`, received data is merged between the slices instead of after them.
         """
-        pacer = self._peer.pacer
+        pacer = self._peer.components.pacer
         for _ in range(pacer.postponed_slices):
             if not (pacer.postponed_slices and self._peer.is_due(clock())):
                 break
@@ -137,7 +137,7 @@ class Turns:
 
     def on_drain_start(self, now: int) -> None:
         """Keep the time that datagrams have waited for this process out of the round-trip times."""
-        pacer = self._peer.pacer
+        pacer = self._peer.components.pacer
         if not (self._is_real_time and (pacer.busy_slices or pacer.has_many_writes)):
             return
         previous, self._cpu_ns_at_drain = self._cpu_ns_at_drain, process_time_ns()
@@ -146,7 +146,7 @@ class Turns:
                 self._drained_at - MAX_BLOCKED_RTT_NS, now
             )
             self._peer.components.membership.rtt.is_reading_late = True
-            if self._peer.commits.is_disk_busy:
+            if self._peer.components.commits.is_disk_busy:
                 # The disk's thread would wait for the GIL after each statement of its commit.
                 self._lock.starvation_guard.on_starved()
 

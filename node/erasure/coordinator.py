@@ -72,7 +72,7 @@ class _Rounds:
         self._node = node
         self._target = target
         self._deadline = deadline
-        self._roster = node.active_peer().roster
+        self._roster = node.active_peer().components.roster
         self._sharded = ShardedErasure(node.shard_calls, node.messaging, target)
         self._caught_up: set[Process] = set()
         """The processes whose writes from before the erasure this member has received."""
@@ -190,10 +190,11 @@ async def _catch_up(node: NodeContext, caught_up: set[Process]) -> None:
     replica, counter = node.apply(write_barrier, peer.store)
     barrier = CausalContext([(replica, counter, counter)])
     request_at = trio.current_time()
+    stability = peer.components.replication.stability
     while True:
-        processes = node.active_peer().roster.processes().values()
+        processes = node.active_peer().components.roster.processes().values()
         caught_up.update(
-            each for each in processes if peer.stability.has_report_after(each.name, barrier)
+            each for each in processes if stability.has_report_after(each.name, barrier)
         )
         ahead = [each.name for each in processes if each not in caught_up]
         if not ahead:
@@ -256,7 +257,7 @@ def _missing_members(
 ) -> set[str]:
     """Return the names of the running and absent members that may still have the values."""
     peer = node.active_peer()
-    roster = peer.roster
+    roster = peer.components.roster
     running = roster.processes()
     directories = roster.absent_directories()
     # The IDs of the data directories that no longer have the data.
@@ -267,9 +268,10 @@ def _missing_members(
             # The member may have stopped since it confirmed.
             wiped.add(process.directory_id)
     uncleared = set(sharded.waiting())
+    stability = peer.components.replication.stability
     # Start with the absent members that may have the data: failed members, members for which
     # tombstones are kept, and members that may have sharded entries. Running members follow below.
-    names = {*roster.with_data_in_memory(), *peer.stability.awaited(node.now()), *uncleared}
+    names = {*roster.with_data_in_memory(), *stability.awaited(node.now()), *uncleared}
     names -= running.keys()
     # For an absent member with a directory, only the state of that directory matters.
     names -= {directory.name for directory in directories}

@@ -63,7 +63,7 @@ async def collect_responses(
 
     Unlike the query itself, this does not wait for a member that restarts in the meantime.
     """
-    running = peer.roster.processes()
+    running = peer.components.roster.processes()
     asked = {name: running[name] for name in running if names is None or name in names}
     responses: dict[Process, Any] = {}
 
@@ -72,7 +72,8 @@ async def collect_responses(
         pending = set(asked.values())
         while pending:
             await trio.sleep(MEMBER_POLL_SECONDS)
-            pending = pending.intersection(peer.roster.processes().values()) - responses.keys()
+            processes = peer.components.roster.processes()
+            pending = pending.intersection(processes.values()) - responses.keys()
         nursery.cancel_scope.cancel()
 
     with unwrap_single_exception():
@@ -157,7 +158,7 @@ class ShardedErasure:
         self._messaging = messaging
         self._target = target
         self._started_at = calls.active_peer().store.clock.current_time()
-        self._clearance = Clearance(calls.active_peer().roster)
+        self._clearance = Clearance(calls.active_peer().components.roster)
         self.unnamed: list[str] = []
         """The members that store unnamed maps."""
         self.has_kept_names = False
@@ -165,14 +166,14 @@ class ShardedErasure:
 
     def _is_applicable(self) -> bool:
         """Return whether any member may have a selected entry."""
-        shards = self._active_peer().rebalancer
+        shards = self._active_peer().components.rebalancer
         # Shards are in use if any member has ever announced its part, or this member has replicas.
         is_used = shards.placement.announcements.participants() or shards.replicas.by_shard
         return bool(is_used) and self._target.may_be_sharded
 
     def is_needed(self) -> bool:
         """Return whether `run` may clear another running member, or find more to erase."""
-        unasked = self._clearance.unasked(self._active_peer().roster)
+        unasked = self._clearance.unasked(self._active_peer().components.roster)
         return self._is_applicable() and bool(unasked or self.stopped_uncleared())
 
     def stopped_uncleared(self) -> set[str]:
@@ -180,11 +181,11 @@ class ShardedErasure:
 
         Such a member may have handed its entries off, so wiping its directory is not enough.
         """
-        return self._clearance.stopped_uncleared(self._active_peer().roster)
+        return self._clearance.stopped_uncleared(self._active_peer().components.roster)
 
     async def run(self, timeout: float) -> None:
         """Erase the entries on the running members, and leave orders for the other members."""
-        self._clearance.on_run_start(self._active_peer().roster)
+        self._clearance.on_run_start(self._active_peer().components.roster)
         await self._run_passes(timeout)
         peer = self._active_peer()
         # Passes that time out do not set `unnamed`. Check the local maps anyway, so that the
@@ -205,7 +206,8 @@ class ShardedErasure:
         While a map is unnamed, the passes continue for a short time, because its name may arrive.
         """
         deadline = trio.current_time() + timeout
-        if delay := self._active_peer().shard_coordinator.erasure_delay(self._calls.now()):
+        shard_coordinator = self._active_peer().components.shard_coordinator
+        if delay := shard_coordinator.erasure_delay(self._calls.now()):
             await trio.sleep(max(0, min(delay / NS, timeout / 2)))
         names_due_at = trio.current_time() + min(NAME_REPLICATION_SECONDS, timeout / 2)
         name, key, is_prefix = self._target
@@ -219,7 +221,7 @@ class ShardedErasure:
             pass_timeout = max(remaining / 2, POLL_INTERVAL_SECONDS)
             # Members that stopped before the pass are harmless, because the pass searches whatever
             # they handed off.
-            stops_before = self._active_peer().roster.stopped()
+            stops_before = self._active_peer().components.roster.stopped()
             answers = await self._messaging.query(
                 SHARDED_ERASURE_TOPIC, request, pass_timeout, where=None, relays=0
             )
@@ -289,16 +291,16 @@ class ShardedErasure:
         uncleared = self._uncleared()
         selectors = target.selectors(map_names(peer))
         # Members that have failed or left may return with their shards, so they get orders too.
-        absent = peer.rebalancer.placement.absent().keys() - self._clearance.cleared
+        absent = peer.components.rebalancer.placement.absent().keys() - self._clearance.cleared
         if selectors:
-            peer.shard_eraser.write_orders(
+            peer.components.shard_eraser.write_orders(
                 sorted({*absent, *uncleared}), selectors, self._started_at
             )
         # Record the uncleared members, so that `stopped_uncleared` notices if any of them stops.
         self._clearance.on_run_end(
-            peer.roster,
-            running={peer.name, *peer.roster.running_full_members()},
-            absent={*absent, *peer.roster.awaited()},
+            peer.components.roster,
+            running={peer.name, *peer.components.roster.running_full_members()},
+            absent={*absent, *peer.components.roster.awaited()},
         )
         # Erasing a single key leaves its map registered.
         if target.key is None:
@@ -312,15 +314,16 @@ class ShardedErasure:
         names = self._target.names(map_names(peer))
         if not self._clearance.after_last_run.missed:
             for name in names:
-                peer.shard_names.remove(name)
+                peer.components.shard_names.remove(name)
         self.has_kept_names = not set(names).isdisjoint(map_names(peer))
 
     def _uncleared(self) -> list[str]:
         """Return the running and the failed members that may still have a selected entry."""
         peer = self._active_peer()
-        peer.rebalancer.placement.refresh()
+        peer.components.rebalancer.placement.refresh()
         cleared = self._clearance.cleared
-        return [name for name in peer.roster.with_data_in_memory() if name not in cleared]
+        roster = peer.components.roster
+        return [name for name in roster.with_data_in_memory() if name not in cleared]
 
     def waiting(self) -> list[str]:
         """Return the members that prevent the erasure from being complete."""
@@ -328,7 +331,7 @@ class ShardedErasure:
             return []
         uncleared = self._uncleared()
         # The cluster still expects these stopped members to return with their shards.
-        awaited = self._active_peer().rebalancer.placement.awaited()
+        awaited = self._active_peer().components.rebalancer.placement.awaited()
         return [
             *uncleared,
             *self.unnamed,

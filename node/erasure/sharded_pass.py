@@ -44,15 +44,15 @@ class PassReport(NamedTuple):
 
 
 def map_names(peer: Peer) -> Iterable[str]:
-    return peer.shard_names.by_prefix.values()
+    return peer.components.shard_names.by_prefix.values()
 
 
 async def has_unnamed_maps(peer: Peer, target: ErasureTarget) -> bool:
     """Return whether `peer` stores a map that may match `target`, but whose name is unknown."""
     if target.is_prefix and target.name:
-        for shard_id in list(peer.rebalancer.replicas.by_shard):
-            if prefixes := peer.shard_eraser.prefixes_in(shard_id):
-                if not prefixes <= peer.shard_names.by_prefix.keys():
+        for shard_id in list(peer.components.rebalancer.replicas.by_shard):
+            if prefixes := peer.components.shard_eraser.prefixes_in(shard_id):
+                if not prefixes <= peer.components.shard_names.by_prefix.keys():
                     return True
                 await trio.lowlevel.checkpoint()
     return False
@@ -87,7 +87,7 @@ def parse_or_count(calls: ShardCalls, parse: Callable[[object], T], payload: obj
     try:
         return parse(payload)
     except PARSE_ERRORS:
-        calls.run(lambda _: calls.active_peer().shard_eraser.requests.count_malformed())
+        calls.run(lambda _: calls.active_peer().components.shard_eraser.requests.count_malformed())
         return None
 
 
@@ -104,14 +104,14 @@ async def erase_local_entries(
         return None
     target, until = request
     peer = calls.active_peer()
-    eraser = peer.shard_eraser
+    eraser = peer.components.shard_eraser
     selectors = target.selectors(map_names(peer))
     selection = Selection(selectors)
     is_first_pass = until == MAX_TIMESTAMP
     if is_first_pass:
-        peer.shard_names.on_erasure(selection.has)
+        peer.components.shard_names.on_erasure(selection.has)
         if target.key is None:
-            peer.shard_names.expect_removal(target.name, is_prefix=target.is_prefix)
+            peer.components.shard_names.expect_removal(target.name, is_prefix=target.is_prefix)
     erased_keys = 0
     latest = 0
 
@@ -124,7 +124,7 @@ async def erase_local_entries(
     # The requests in flight may carry entries to other members, and their responses may bring some
     # here. So wait for them between two scans.
     for _ in range(2):
-        for shard_id, replica in list(peer.rebalancer.replicas.by_shard.items()):
+        for shard_id, replica in list(peer.components.rebalancer.replicas.by_shard.items()):
             if replica.shard.seen:
                 calls.run(partial(erase_shard, shard_id))
                 await trio.lowlevel.checkpoint()

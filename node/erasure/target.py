@@ -48,7 +48,7 @@ class ErasureTarget(NamedTuple):
 
 def is_sharded(peer: Peer, name: str) -> bool:
     """Return whether `name` is the name of a sharded map."""
-    return name in peer.shard_names.by_prefix.values()
+    return name in peer.components.shard_names.by_prefix.values()
 
 
 def store_keys(peer: Peer, target: ErasureTarget) -> list[bytes]:
@@ -64,7 +64,7 @@ def recovered_keys(peer: Peer, target: ErasureTarget) -> list[bytes]:
     Such a write arrives after the removal if its data directory returns during the erasure. The
     writes of running processes stay, so that an erasure ends while the application keeps writing.
     """
-    running = peer.roster.running_replicas()
+    running = peer.components.roster.running_replicas()
     return [
         key
         for key in store_keys(peer, target)

@@ -71,12 +71,12 @@ class Keys(Handle):
 
     async def list(self) -> list[Secret]:
         """Return the valid secrets. The list is empty if the cluster has no secret."""
-        keys = self._peer().keys
+        keys = self._peer().components.keys
         await trio.lowlevel.checkpoint()
         if not keys.ring.version and not self._runtime().config.secret_bytes:
             return []
         settings = await self._configured_secrets(keys)
-        running = {self._peer().name, *self._peer().roster.running()}
+        running = {self._peer().name, *self._peer().components.roster.running()}
         synced = tuple(sorted(running - set(keys.unsynced_members())))
         return [
             Secret(id_, synced, tuple(sorted(name for name in settings if settings[name] == id_)))
@@ -100,7 +100,7 @@ class Keys(Handle):
             SyncTimeout: Some members did not confirm in time. The change continues to spread.
         """
         timeout = check_timeout(timeout)
-        keys = self._peer().keys
+        keys = self._peer().components.keys
         new = await self._derive_key(secret)
         # The keyring is closed after expulsions on both sides of a partition. Each side may have
         # given its new secret to a member that the other side expelled.
@@ -139,7 +139,7 @@ class Keys(Handle):
             SyncTimeout: Some members did not confirm in time.
         """
         timeout = check_timeout(timeout)
-        keys = self._peer().keys
+        keys = self._peer().components.keys
         self._check_can_change()
         if not isinstance(id, str):
             raise TypeError(f"the id must be a str, got {id!r}")
@@ -190,10 +190,11 @@ class Keys(Handle):
                 raise TypeError(
                     f"each name must be a str, got {name!r}; try: call expel(*names, secret=…)"
                 )
-        keys = self._peer().keys
+        keys = self._peer().components.keys
         new = await self._derive_key(secret)
         peer = self._peer()
-        known = {member.name: member for member in (*peer.roster.absent(), *peer.members())}
+        absent = peer.components.roster.absent()
+        known = {member.name: member for member in (*absent, *peer.members())}
         if not names:
             raise NodeError("no member was named", remedy="name the members to expel")
         for name in names:
@@ -317,7 +318,7 @@ class Keys(Handle):
             why = "the other change took effect"
             raise NodeError(problem, why=why, remedy="run coterie keys list")
         if unsynced := keys.unsynced_members():
-            running = 1 + len(self._peer().roster.running())
+            running = 1 + len(self._peer().components.roster.running())
             raise SyncTimeout(running - len(unsynced), running, tuple(unsynced))
 
 

@@ -50,14 +50,14 @@ async def wait_until_replicated(runtime: Runtime, acks: Acks, timeout: float) ->
             spares = min(SPARES_GROWTH * spares, MAX_MEMBERS)
     if scope.cancelled_caught:
         # A member whose commit is awaited counts as having the writes only after that commit.
-        uncommitted = set(peer.ack_client.pending_disks(context))
+        uncommitted = set(peer.components.replication.ack_client.pending_disks(context))
         if _lacks_disk(runtime) or (disk is not None and not disk.has_saved(save_count)):
             uncommitted.add(peer.name)
         acked = {peer.name, *peer.held_by(context)} - uncommitted
         count = _count_acks(runtime, acks, acked)
         # The last acknowledgment may have arrived together with the timeout.
         if uncommitted or not count.is_enough:
-            missing = peer.roster.unacknowledged(acks, acked)
+            missing = peer.components.roster.unacknowledged(acks, acked)
             lacks_majority = acks == "majority" and not count.is_enough
             why = unexpected_name_reason(peer) if lacks_majority else ""
             remedy = UNEXPECTED_NAME_REMEDY if why else ""
@@ -78,12 +78,12 @@ def _request_missing_acks(
 ) -> None:
     """Ask 1.5 times as many members as `acks` still needs, plus `spares`. Raises `NodeClosed`."""
     peer = runtime.active_peer()
-    client = peer.ack_client
+    client = peer.components.replication.ack_client
     acked = (peer.name, *peer.held_by(context))
     count = _count_acks(runtime, acks, acked)
     missing = count.required - count.received
     wanted = missing + missing // 2 + spares if missing > 0 else 0
-    names = client.fastest(peer.roster.unacknowledged(acks, acked), wanted)
+    names = client.fastest(peer.components.roster.unacknowledged(acks, acked), wanted)
     disks = client.fastest(client.pending_disks(context), spares)
     runtime.apply(_request, peer, context, names, disks, runtime.now())
 
@@ -95,7 +95,7 @@ def _request(
     # The confirmation of the only requested commit also serves as that member's acknowledgment.
     if len(disks) == 1:
         names = set(names).difference(disks)
-    peer.ack_client.request(updates, names, disks, now)
+    peer.components.replication.ack_client.request(updates, names, disks, now)
     peer.flush(now)
 
 
@@ -105,18 +105,19 @@ def _is_replicated(runtime: Runtime, context: CausalContext, acks: Acks) -> bool
     peer = runtime.started_peer()
     # This member always counts, even while it is leaving.
     count = _count_acks(runtime, acks, (peer.name, *peer.held_by(context)))
-    is_saved = not peer.ack_client.pending_disks(context) and not _lacks_disk(runtime)
+    ack_client = peer.components.replication.ack_client
+    is_saved = not ack_client.pending_disks(context) and not _lacks_disk(runtime)
     return count.is_enough and is_saved
 
 
 def _lacks_disk(runtime: Runtime) -> bool:
     """Return whether this member relies on another member's disk, and no member has a disk yet."""
-    state = runtime.started_peer().observer_state
+    state = runtime.started_peer().components.observer
     return runtime.options.needs_remote_disk and not state.has_member_with_disk()
 
 
 def _count_acks(runtime: Runtime, acks: Acks, acked: Collection[str]) -> AckCount:
-    count = runtime.started_peer().roster.count_acks(acks, acked)
+    count = runtime.started_peer().components.roster.count_acks(acks, acked)
     if acks == "majority" and runtime.config.expected is None and not runtime.joins.has_joined():
         # A join name that has never resolved may stand for other members.
         return count._replace(required=max(2, count.required))
@@ -154,7 +155,7 @@ async def wait_for_acks(
         CallTimeout: The node is a host agent, which never acknowledges a write before its sync.
     """
     peer = runtime.active_peer()
-    client = peer.ack_client
+    client = peer.components.replication.ack_client
     disk = runtime.disk if commit else None
 
     def pending_disks() -> list[str]:

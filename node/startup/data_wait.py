@@ -111,9 +111,9 @@ class DataWait:
 
     async def _outlast_search(self, peer: gossip.Peer) -> None:
         """Wait for the result of a search that times out together with the default `timeout`."""
-        if peer.cluster_data.wait_reason():
+        if peer.components.cluster_data.wait_reason():
             return
-        while peer.lacks_initial_data and peer.search.is_undecided:
+        while peer.lacks_initial_data and peer.components.readiness_check.search.is_undecided:
             await wait_for_initial_data(self._node, SEARCH_GRACE_SECONDS)
 
     async def _wait_for_lane(self, peer: gossip.Peer) -> None:
@@ -131,7 +131,7 @@ class DataWait:
             reason = peer.readiness.reason
             raise InitialDataMissing(subject, reason, may_wait=self.may_calls_wait)
         # An observer does not read `data_dir`, so it knows nothing until a full member responds.
-        if self._options.ignores_data_dir and not peer.observer_state.has_synced():
+        if self._options.ignores_data_dir and not peer.components.observer.has_synced():
             raise observers.unknown_entry_error(subject)
 
 
@@ -143,7 +143,7 @@ async def wait_for_initial_data(node: NodeContext, timeout: float) -> None:
 
 
 def _warn_if_observer_is_alone(peer: gossip.Peer) -> None:
-    if not peer.lacks_initial_data and not peer.roster.running_full_members():
+    if not peer.lacks_initial_data and not peer.components.roster.running_full_members():
         log.warning(
             "this observer has found no full member, so the data in `data_dir` reads as"
             " absent until the service starts",

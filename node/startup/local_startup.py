@@ -88,27 +88,29 @@ class LocalStartup:
         in_use = [] if self._shared_dir is None else self._shared_dir.in_use
         # No other thread can reach the peer yet, so its changes need no lock.
         await self._merge_directories(operator.call, skipped=in_use if will_wait else ())
-        self._peer.local_sources.expect(processes, clock(), shares_directory=bool(in_use))
+        local_sources = self._peer.components.readiness_check.local_sources
+        local_sources.expect(processes, clock(), shares_directory=bool(in_use))
 
     @property
     def is_pending(self) -> bool:
         """Whether `prepare` has left anything for `run` to wait for."""
         peer = self._peer
-        return bool(peer.local_sources.wait_reason() or peer.placement.expected_directories)
+        local_sources = peer.components.readiness_check.local_sources
+        return bool(local_sources.wait_reason() or peer.components.placement.expected_directories)
 
     async def run(self, apply: Apply) -> None:
         """Follow the local processes and directories until the peer no longer waits for them."""
         peer = self._peer
         await self._wait_for_replicated_data(apply)
-        if self._shared_dir is not None and peer.placement.expected_directories:
+        if self._shared_dir is not None and peer.components.placement.expected_directories:
             with trio.move_on_after(MAX_SHARD_WAIT_SECONDS):
                 await self._wait_for_shards(self._shared_dir, apply)
-            apply(peer.placement.expect_directories, ())
+            apply(peer.components.placement.expect_directories, ())
 
     async def _wait_for_replicated_data(self, apply: Apply) -> None:
         """Wait for the running processes, and check the subdirectories meanwhile and afterwards."""
         peer = self._peer
-        sources = self._peer.local_sources
+        sources = self._peer.components.readiness_check.local_sources
         check_at = trio.current_time() + RECHECK_SECONDS
         while sources.wait_reason() and peer.phase == "running":
             if self._group is not None and sources.unresponsive:
@@ -127,13 +129,13 @@ class LocalStartup:
     async def read_directories_now(self) -> None:
         """Have `run` merge the subdirectories without waiting for members, and wait for that."""
         peer = self._peer
-        self._is_check_forced = peer.local_sources.has_unread_directories
+        self._is_check_forced = peer.components.readiness_check.local_sources.has_unread_directories
         while self._is_check_forced and peer.phase == "running":  # noqa: ASYNC110
             await trio.sleep(POLL_SECONDS)
 
     async def _wait_for_shards(self, shared_dir: SharedDataDir, apply: Apply) -> None:
         """Request temporary members for the expected directories, until none is expected."""
-        placement = self._peer.placement
+        placement = self._peer.components.placement
         # Unless a call is waiting, leave the subdirectories to processes that are about to start.
         check_at = trio.current_time()
         delay_ends_at = check_at + FIRST_SCAN_DELAY_SECONDS
@@ -159,7 +161,7 @@ class LocalStartup:
         summaries = await self._summarize()
         for path, summary in summaries.items():
             if summary.was_ready:
-                apply(peer.cluster_data.add_goal, str(path), summary.context)
+                apply(peer.components.cluster_data.add_goal, str(path), summary.context)
         grace_ends_at = trio.current_time() + REPLICATION_GRACE_SECONDS
 
         def count_missing(path: Path) -> int:
@@ -171,7 +173,8 @@ class LocalStartup:
         while paths := list(filter(count_missing, paths)):
             # Prefer to receive the updates from a running member, which is faster than the disk.
             is_early = trio.current_time() < grace_ends_at
-            may_arrive = peer.is_range_syncing or (is_early and peer.roster.running_full_members())
+            roster = peer.components.roster
+            may_arrive = peer.is_range_syncing or (is_early and roster.running_full_members())
             if may_arrive and not self._is_check_forced:
                 await trio.sleep(POLL_SECONDS)
                 continue
@@ -181,7 +184,7 @@ class LocalStartup:
             await self._merge(path, apply)
             shared_dir.merged.add(path)
         if ids := self._ids_with_shards(summaries):
-            apply(peer.placement.expect_directories, ids)
+            apply(peer.components.placement.expect_directories, ids)
 
     async def _merge(self, path: Path, apply: Apply) -> None:
         """Merge the store of the subdirectory `path` in slices, like a backup."""
@@ -245,7 +248,7 @@ class LocalStartup:
         # Retained replicas are copies that their member kept after handing them off. They add
         # nothing to a member that has every shard. `once_complete` has the shards of which this
         # member has a complete replica, or had a complete replica before its restart.
-        has_every_shard = self._peer.rebalancer.replicas.once_complete == all_shards()
+        has_every_shard = self._peer.components.rebalancer.replicas.once_complete == all_shards()
         return {
             summary.directory_id
             for summary in found

@@ -58,13 +58,13 @@ class Promotion:
         if peer.lacks_initial_data and not wait.timeout and wait.may_calls_wait:
             return False
         if self._config.data_dir is None:
-            return not peer.roster.running_full_members()
-        return not peer.observer_state.has_member_with_disk()
+            return not peer.components.roster.running_full_members()
+        return not peer.components.observer.has_member_with_disk()
 
     def _needs_name(self) -> bool:
         """Return whether the worker has asked for work, and only named members have a vote."""
         has_names = not isinstance(self._config.expected, int | None)
-        return has_names and not self._runtime.started_peer().observer_state.is_active
+        return has_names and not self._runtime.started_peer().components.observer.is_active
 
     def _is_due(self) -> bool:
         """Return whether the worker must be promoted. Once true, the result stays true."""
@@ -92,7 +92,7 @@ class Promotion:
 
     def _become_full_member(self) -> None:
         """Drop the observer's flag. The worker owns no keys until it asks for work."""
-        state = self._runtime.started_peer().observer_state
+        state = self._runtime.started_peer().components.observer
         if state.is_active:
             self._runtime.apply(partial(state.become_full_member, owns_keys=False))
             self._runtime.mark_changed()
@@ -103,11 +103,11 @@ class Promotion:
         peer = runtime.started_peer()
         if isinstance(name, HostName) and runtime.resources.group is not None:
             name = name.numbered(await runtime.resources.group.take_full_slot(peer.address))
-        elif isinstance(name, HostName) and name in peer.roster.running():
+        elif isinstance(name, HostName) and name in peer.components.roster.running():
             membership = peer.components.membership
             name = free_name(name, membership, membership.me)
         if peer.phase == "running":
-            runtime.apply(peer.observer_state.rename, str(name), runtime.now())
+            runtime.apply(peer.components.observer.rename, str(name), runtime.now())
             runtime.mark_changed()
 
     async def _run_storage_member(self) -> None:
@@ -125,12 +125,12 @@ class Promotion:
         )
         member = Node(config)
         runtime_of(member).options.owns_keys = False
-        runtime_of(member).options.parent_keyring = peer.keys.export()
+        runtime_of(member).options.parent_keyring = peer.components.keys.export()
         runtime_of(member).options.parent_address = peer.address
         async with member:
             runtime.resources.storage_member_disk = runtime_of(member).disk
             # Shards belong on the member with the disk.
-            peer.rebalancer.settings = config.copies, 0
+            peer.components.rebalancer.settings = config.copies, 0
             self._become_full_member()
             with suppress(SyncTimeout):
                 await member.sync(acks="all", timeout=STORED_DATA_TIMEOUT_SECONDS)
@@ -144,7 +144,7 @@ class Promotion:
         The last full member may have been killed, and this member may not have noticed yet.
         """
         runtime = self._runtime
-        state = runtime.started_peer().observer_state
+        state = runtime.started_peer().components.observer
         acks = 1 if runtime.options.needs_remote_disk else 2
         with trio.move_on_after(setting_seconds(self._config.handover) or MAX_HANDOFF_NS / NS):
             while not runtime.is_leave_interrupted and (

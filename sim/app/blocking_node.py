@@ -205,7 +205,7 @@ class SimulatedBlockingNode(BlockingNode):
         # A failure skips the wait, so that it shows the state in which it occurred.
         if error is None:
             self._wait(self._has_left.wait)
-            if self._runtime.started_peer().observer_state.has_lost_writes:
+            if self._runtime.started_peer().components.observer.has_lost_writes:
                 raise LostWritesError
 
     def answer(self, topic: str, function: Answerer | None) -> None:

@@ -163,7 +163,8 @@ class FaultInjector:
         return look_up_node(name, self._hosts)
 
     def _is_leader(self, name: str) -> bool:
-        return any(each.is_leader for each in self._cluster._peers()[name].elections.candidacies)
+        elections = self._cluster._peers()[name].components.elections
+        return any(each.is_leader for each in elections.candidacies)
 
     def _may_stop(self, name: str) -> bool:
         self._host(name)
@@ -276,6 +277,8 @@ class FaultInjector:
         return all(
             peer.readiness.ready
             and own.covers(peer.store.context.common(goal))
-            and not (peer.rebalancer.is_used and peer.rebalancer.view().lacking)
+            and not (
+                peer.components.rebalancer.is_used and peer.components.rebalancer.view().lacking
+            )
             for peer in peers.values()
         )

@@ -226,12 +226,14 @@ class History(Trace):
             shards = {
                 name: replica.shard
                 for name, peer in running.items()
-                if (replica := peer.rebalancer.replicas.by_shard.get(shard_of(write.key)))
+                if (
+                    replica := peer.components.rebalancer.replicas.by_shard.get(shard_of(write.key))
+                )
             }
             entries = {name: shard.lookup(write.key) for name, shard in shards.items()}
             latest = max(entries.values(), key=itemgetter(0), default=(0, DELETED))
             for name, values in self.values.items():
-                reader = running[name].shard_coordinator.reader
+                reader = running[name].components.shard_coordinator.reader
                 is_local = reader.get_local(shard_of(write.key), write.key) is not None
                 values[write.place] = (entries[name] if is_local else latest)[1]
             is_held = any(write.dot in shard.seen for shard in shards.values())

@@ -24,7 +24,7 @@ class NoteRecorder:
         presences = process.peer.components.presences
         intercept(presences, "_apply_membership", self._on_membership)
         intercept(presences, "_update_index", self._on_presence)
-        intercept(process.peer.elections, "campaign", self._on_campaign)
+        intercept(process.peer.components.elections, "campaign", self._on_campaign)
 
     def _on_membership(self, apply: Callable[[], None]) -> None:
         self._is_applying_membership = True

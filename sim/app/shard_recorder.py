@@ -52,11 +52,12 @@ class ShardRecorder:
 
     def attach(self, process: Process) -> None:
         """Record the calls that `process` makes, and the writes that it executes."""
-        coordinator = process.peer.shard_coordinator
+        coordinator = process.peer.components.shard_coordinator
         intercept(coordinator, "put", partial(self._on_shard_request, process))
         intercept(coordinator, "get", partial(self._on_shard_read, process))
         intercept(coordinator.reader, "get_local", partial(self._on_local_shard_read, process))
-        intercept(process.peer.rebalancer.replicas, "write", partial(self._on_shard_write, process))
+        replicas = process.peer.components.rebalancer.replicas
+        intercept(replicas, "write", partial(self._on_shard_write, process))
 
     def _on_shard_request(
         self, process: Process, put: Callable[..., Any], *arguments: Any, **options: Any
@@ -102,7 +103,8 @@ class ShardRecorder:
         self, process: Process, get: Callable[[int, bytes], Any], shard_id: int, key: bytes
     ) -> Any:
         # If the local replica cannot answer, a remote read follows and replaces the timestamp.
-        if (replica := process.peer.rebalancer.replicas.by_shard.get(shard_id)) is not None:
+        replicas = process.peer.components.rebalancer.replicas
+        if (replica := replicas.by_shard.get(shard_id)) is not None:
             remember(process.read_stamps, key, replica.shard.latest(key)[0])
         return get(shard_id, key)
 
@@ -126,7 +128,7 @@ class ShardRecorder:
             call = callers.pop(0) if callers else ShardCall(process.name, None)
             if not callers:
                 self._shard_callers.pop(request, None)
-            shard = process.peer.rebalancer.replicas.by_shard[shard_id].shard
+            shard = process.peer.components.rebalancer.replicas.by_shard[shard_id].shard
             fields = shorten(value), stamp, shard.last_dot(key), shard.seen.copy(), key
             call.write = self._history.new_write(call.node, place, *fields)
             call.write.ttl = ttl_of(payload, process.peer)
@@ -139,7 +141,7 @@ class ShardRecorder:
     def _map_name(self, key: bytes) -> str:
         """Return the name of the map of `key`, which the executor may not have learned yet."""
         for process in self._history.processes.values():
-            name = process.peer.shard_names.by_prefix.get(key[:MAP_PREFIX_BYTES])
+            name = process.peer.components.shard_names.by_prefix.get(key[:MAP_PREFIX_BYTES])
             if name is not None:
                 return name
         return "?"

@@ -109,13 +109,14 @@ class CoordinationChecker:
 
     def check(self, host: Host, peer: Peer, now: int) -> None:
         """Report key owners and presence entries whose members are not listed as running."""
-        owner = peer.components.membership.get(peer.ownership.owner(SAMPLE_KEYS[0]) or host.member)
+        ownership = peer.components.ownership
+        owner = peer.components.membership.get(ownership.owner(SAMPLE_KEYS[0]) or host.member)
         self._report.checked(Rule.OWNER_IS_RUNNING)
         if owner is None or (peer.phase == "running" and not owner.state.running):
             detail = f"{owner} is the owner of {SAMPLE_KEYS[0]!r}"
             self._report(Rule.OWNER_IS_RUNNING, host.name, now, detail)
-        for topic in list(peer.presences._topics):
-            for key, member, entry, _ in peer.presences.occurrences(topic):
+        for topic in list(peer.components.presences._topics):
+            for key, member, entry, _ in peer.components.presences.occurrences(topic):
                 self._report.checked(Rule.NO_STALE_PRESENCE)
                 claim = peer.components.membership.get(member)
                 # The key of an entry starts with the replica that added the entry.
@@ -141,12 +142,13 @@ class CoordinationChecker:
             expected = {entry: count for entry, count in counts.items() if count}
             for host in hosts:
                 seen = Counter(
-                    str(entry) for _, _, entry, _ in host.process.presences.occurrences(topic)
+                    str(entry)
+                    for _, _, entry, _ in host.process.components.presences.occurrences(topic)
                 )
                 if dict(seen) != expected:
                     yield f"{host.name} sees {dict(seen)} in {topic}, expected {expected}"
         for key in SAMPLE_KEYS:
-            owners = {host.process.ownership.owner(key) for host in hosts}
+            owners = {host.process.components.ownership.owner(key) for host in hosts}
             if len(owners) > 1:
                 yield f"{hosts[0].name} and its peers report the owners {sorted(map(str, owners))}"
         yield from self._describe_election_divergence(hosts)
@@ -175,7 +177,7 @@ class CoordinationChecker:
             if len(leaders) != 1:
                 yield f"{hosts[0].name} and its peers have the leaders {leaders} for {name}"
             for host in hosts:
-                found = host.process.elections.leader(name)
+                found = host.process.components.elections.leader(name)
                 if found is None or found[0] not in leaders[:1]:
                     yield f"{host.name} considers {found} the leader of {name}, expected {leaders}"
 
@@ -225,7 +227,7 @@ class ServicesChecker:
 
     def deregister(self, host: Host, peer: Peer, name: str) -> bool:
         """Record the deregistration of a service instance. Return False if it is not registered."""
-        record = peer.services.get(name)
+        record = peer.components.services.get(name)
         if record is not None:
             self._removed_in_boot[record.port] = host.boots
         return record is not None
@@ -236,7 +238,7 @@ class ServicesChecker:
             if self._is_exempt(number):
                 continue
             self._report.checked(Rule.NO_STALE_SERVICE)
-            provider = peer.services.member(member)
+            provider = peer.components.services.member(member)
             # Records that a test writes directly have no owner.
             owner = self._host_of.get(number)
             is_foreign = owner is not None and not member.startswith(owner.hostname or owner.name)
@@ -255,7 +257,7 @@ class ServicesChecker:
         own = (
             record.port
             for peer in peers.values()
-            for record in peer.services.local_instances().values()
+            for record in peer.components.services.local_instances().values()
         )
         expected = sorted(filterfalse(self._is_exempt, own))
         for name, peer in peers.items():
@@ -267,8 +269,8 @@ class ServicesChecker:
 
 def _instances(peer: Peer) -> Iterator[tuple[str, int, str]]:
     """Yield the service name, registration number and member of each instance that `peer` lists."""
-    for name in peer.services.names():
-        for instance in peer.services.find_instances(name):
+    for name in peer.components.services.names():
+        for instance in peer.components.services.find_instances(name):
             yield name, instance.record.port, instance.member
 
 

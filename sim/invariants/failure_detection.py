@@ -172,7 +172,7 @@ class SuspicionsChecker:
             self._check_failure(host, peer, claim, now)
             self.on_failure_declared(host.member, claim)
         elif was_forced_out and previous_state == "alive":
-            ring = peer.keys.ring
+            ring = peer.components.keys.ring
             # A keyring lists the admitted members. Version 0 means that there is no keyring yet.
             if ring.version and member_id(claim.key) not in ring.members:
                 # An expelled member may be removed while it is alive.
@@ -394,10 +394,11 @@ class DeparturesChecker:
         if not fault_free or not all(other.has_caught_up for other in others):
             limit = limit_with_faults
         # A member that is alone may first ask its seeds twice, and wait `pull_delay` each time.
-        if not peer.roster.running():
+        if not peer.components.roster.running():
             limit += 2 * peer.components.timing.pull_delay
         # A member that takes part in sharding also hands off its shards.
-        deadline = clock + limit + (MIN_SHARD_HANDOFF_NS if peer.rebalancer.is_used else 0)
+        has_shards = peer.components.rebalancer.is_used
+        deadline = clock + limit + (MIN_SHARD_HANDOFF_NS if has_shards else 0)
         grace = max(0, limit_with_faults - limit)
         self._leaving[host.index] = PendingLeave(process_id(host), deadline, clock, grace)
 

@@ -27,7 +27,7 @@ class KeysChecker:
 
     def check(self, host: Host, peer: Peer, now: int) -> None:
         """Report expelled members that `peer` lists as running, or that hold a valid secret."""
-        ring = peer.keys.ring
+        ring = peer.components.keys.ring
         expelled = expelled_ids(ring)
         if not expelled:
             return
@@ -42,7 +42,7 @@ class KeysChecker:
             is_other_running = claim.state.running and claim.name != host.member
             if not is_other_running or member_id(claim.key) not in expelled:
                 continue
-            if self._may_come_from_lie(claim, peer.keys.ring):
+            if self._may_come_from_lie(claim, peer.components.keys.ring):
                 self._report.exempt(Exemption.LIE_ABOUT_EXPELLED)
             else:
                 detail = f"{claim.name} is listed as running"
@@ -64,7 +64,7 @@ class KeysChecker:
             peer = host.peer
             if peer is None or member_id(peer.components.membership.me.key) not in expelled:
                 continue
-            held_secrets = {*peer.keys.ring.secrets, peer.keys.secret}
+            held_secrets = {*peer.components.keys.ring.secrets, peer.components.keys.secret}
             if not held_secrets.isdisjoint(ring.secrets):
                 detail = f"{host.name} is expelled, but still holds a valid secret"
                 self._report(Rule.EXPULSION_ENFORCED, host.name, now, detail)
@@ -72,7 +72,9 @@ class KeysChecker:
     def describe_divergence(self, core: Collection[str]) -> Iterator[str]:
         """Describe the keyrings that still differ in `core`, the hosts that must converge."""
         hosts = running_hosts(self._hosts, core)
-        rings = {host.name: host.peer.keys.ring for host in hosts if host.peer is not None}
+        rings = {
+            host.name: host.peer.components.keys.ring for host in hosts if host.peer is not None
+        }
         for name, ring in rings.items():
             first_ring = rings[hosts[0].name]
             if _expel_each_other(first_ring, ring):

@@ -49,7 +49,7 @@ class ErasureChecker:
                 self._report.exempt(Exemption.BEYOND_HORIZON)
                 continue
             self._report.checked(Rule.SHARD_ERASURE)
-            for replica in peer.rebalancer.replicas.by_shard.values():
+            for replica in peer.components.rebalancer.replicas.by_shard.values():
                 for key in replica.shard.all_keys():
                     if not key.startswith(erasure.prefix) or erasure.key not in (None, key):
                         continue

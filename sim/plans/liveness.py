@@ -111,18 +111,18 @@ def repeat_secret_removals(sim: Simulation, core: Collection[str]) -> bool:
     any secret was replaced.
     """
     peers = _peers(sim, core)
-    removers = [peers[name].keys for name in _locked_out(sim, core)]
+    removers = [peers[name].components.keys for name in _locked_out(sim, core)]
     if not removers:
         return False
-    name, winner = max(peers.items(), key=lambda item: item[1].keys.ring.order)
-    secrets = winner.keys.ring.secrets
+    name, winner = max(peers.items(), key=lambda item: item[1].components.keys.ring.order)
+    secrets = winner.components.keys.ring.secrets
     removed = [secret for secret in secrets if any(keys.was_removed(secret) for keys in removers)]
     if not removed:
         return False
     node = sim[name]
     node.add_secret("replacement")
     for secret in removed:
-        winner.keys.remove(secret, node._clock)
+        winner.components.keys.remove(secret, node._clock)
         node._after_keyring_change(winner)
     return True
 
@@ -131,11 +131,11 @@ def _locked_out(sim: Simulation, core: Collection[str]) -> list[str]:
     """Return the nodes that lack the valid secret, and cannot receive it from another member."""
     valid_secret = sim._driver.operator.configured_secret()
     peers = _peers(sim, core)
-    rings = [peer.keys.ring for peer in peers.values()]
+    rings = [peer.components.keys.ring for peer in peers.values()]
     winner = max(rings, key=lambda ring: ring.order, default=None)
     names = []
     for name, peer in peers.items():
-        ring = peer.keys.ring
+        ring = peer.components.keys.ring
         # A member adopts the winning keyring only if the member and the author list each other.
         is_listed = (
             winner is not None
@@ -144,7 +144,8 @@ def _locked_out(sim: Simulation, core: Collection[str]) -> list[str]:
         )
         has_losing_keyring = valid_secret not in ring.secrets and ring != winner and not is_listed
         # A member that has never had a keyring uses only its configured secret.
-        is_locked_out = has_losing_keyring if ring.version else peer.keys.secret != valid_secret
+        secret = peer.components.keys.secret
+        is_locked_out = has_losing_keyring if ring.version else secret != valid_secret
         if is_locked_out:
             names.append(name)
     return names
@@ -166,8 +167,9 @@ def remove_lost_shard_holders(sim: Simulation, core: Collection[str]) -> bool:
     lost = [
         (node, name)
         for node, peer in peers.items()
-        for name in peer.rebalancer.placement.awaited()
-        if name not in names and peer.rebalancer.placement.announcements.authors_of(name) - replicas
+        for name in peer.components.rebalancer.placement.awaited()
+        if name not in names
+        and peer.components.rebalancer.placement.announcements.authors_of(name) - replicas
     ]
     for node, name in lost:
         sim._driver.checkers.report.exempt(Exemption.FORMER_NAME_AWAITED)
@@ -222,7 +224,7 @@ def max_wait_for_lost_shards(sim: Simulation, core: Collection[str]) -> float:
     if len(core) == len(sim.nodes):
         return 0
     for peer in _peers(sim, core).values():
-        readiness = peer.rebalancer.readiness
+        readiness = peer.components.rebalancer.readiness
         is_blocked = (
             readiness.unreachable_sources or readiness._shards_in_memory_of_failed_members()
         )
@@ -245,7 +247,7 @@ def check_rights(sim: Simulation, core: Sequence[Host]) -> None:
     if has_stranded:
         host = core[0]
         # A member that lost its disk and took a new name leaves its old name in the failed state.
-        for name in host.process.roster.failed():
+        for name in host.process.components.roster.failed():
             host.process.force_leave(name, host.clocks.monotonic())
         host.process.take_orphaned_rights(host.clocks.monotonic())
         sim._driver.perform(host, host.process, host.clocks.monotonic())
@@ -262,12 +264,12 @@ def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
     sim.run(period + max_in_flight_seconds(sim._driver.network.faults))
     sent = count_datagrams(sim, peers, period)
     # Members keep polling for shard replicas that are waiting for an unreachable member.
-    is_idle = not any(peer.rebalancer.placement.under_replicated() for peer in peers)
+    is_idle = not any(peer.components.rebalancer.placement.under_replicated() for peer in peers)
     # A plan can shorten the lifetime of session keys, and a new key is announced to all members.
     is_idle &= keys == [peer.components.channel.sessions.public for peer in peers]
     # A plan can also shorten the interval at which members renew their service records.
     if period * SECOND >= services.RENEW_INTERVAL_NS:
-        is_idle &= not any(peer.services._local_records for peer in peers)
+        is_idle &= not any(peer.components.services._local_records for peer in peers)
     sim._driver.checkers.report.checks[Rule.LOW_IDLE_TRAFFIC] += 1 if is_idle else 0
     if not is_idle:
         return

@@ -76,7 +76,7 @@ def test_hit_can_cost_more_than_one(limiter):
 def test_huge_cost_is_rejected_as_over_the_limit(limiter, node, cost):
     for _ in range(3):
         assert not limiter.hit(TEN, "eve", cost=cost)
-        until(lambda: not node._runtime.peer.rate_counters._changed)
+        until(lambda: not node._runtime.peer.components.rate_counters._changed)
     assert limiter.hit(TEN, "ann")
     limiter.clear(TEN, "eve")
     assert limiter.hit(TEN, "eve")
@@ -131,7 +131,7 @@ def test_storage_increments_clears_and_resets_counts(storage):
 def test_sliding_window_weights_previous_window(node, monkeypatch):
     storage = storage_from_string(STORAGE)
     limiter, item = SlidingWindowCounterRateLimiter(storage), RateLimitItemPerHour(10)
-    counts, hour = node._runtime.peer.rate_counters, 3600 * 10**9
+    counts, hour = node._runtime.peer.components.rate_counters, 3600 * 10**9
     wall = time.time_ns() // hour * hour
     monkeypatch.setattr(counts, "_wall", lambda: wall)
     monkeypatch.setattr(node._runtime.peer.store.clock, "_now", lambda: wall)

@@ -38,7 +38,7 @@ async def fail_and_return():
             cluster[name].services.register("web", port=80, address=f"10.0.0.{number}")
         node, ready = cluster["n0"], trio.Event()
         ready.set()
-        services = node._runtime.started_peer().services
+        services = node._runtime.started_peer().components.services
         responder = Responder(Zone(node, "dc1"), ready.is_set, lambda: services.is_stale)
         node.services.follow(lambda _: responder.invalidate())
         app = Application(node, "dc1", None, ready)

@@ -21,7 +21,7 @@ def find_entries(process: Process, before: float) -> list[bytes]:
 
 def find_sharded_entries(process: Process, before: float) -> list[bytes]:
     """Return the sharded keys with a write that expired before the time `before`."""
-    bound, replicas = _to_wall(process, before), process.runtime.peer.rebalancer.replicas
+    bound, replicas = _to_wall(process, before), process.runtime.peer.components.rebalancer.replicas
     return [
         key
         for shard in (each.shard for each in replicas.by_shard.values())

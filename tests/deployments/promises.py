@@ -201,7 +201,9 @@ class Promises:
                 self._fail(f"{event}, but {text!r} is on the disk of {process}")
             peer = process in self._fleet.alive and process.runtime.peer
             if peer and peer.components.membership.me.state.running:  # A8
-                shards = [each.shard for each in peer.rebalancer.replicas.by_shard.values()]
+                shards = [
+                    each.shard for each in peer.components.rebalancer.replicas.by_shard.values()
+                ]
                 entries = [(key, each.writes(key)) for each in shards for key in each.all_keys()]
                 if text in repr((peer.store.entries, peer.store.removals, peer.store.log, entries)):
                     self._fail(f"{event}, but {text!r} is in the memory of {process}")
@@ -211,7 +213,7 @@ def _matches_disk(process: Process) -> bool:
     peer, store = process.runtime.peer, load_store(_records(process))
     replicas = ShardReplicas("reader", store.clock, None)
     replicas.load(Persistence(_records(process)).take_shards())
-    return _outline(store, replicas) == _outline(peer.store, peer.rebalancer.replicas)
+    return _outline(store, replicas) == _outline(peer.store, peer.components.rebalancer.replicas)
 
 
 def _outline(store: Store, replicas: ShardReplicas) -> dict:
@@ -255,7 +257,7 @@ def _shard_entry(process: Process, name: str, key: str) -> Entry:
         record = _records(process).get(SHARD_PREFIX + shard.to_bytes(2, "big") + full_key)
         return decode_fragment(record).entries[full_key] if record else ()
     peer = process.runtime.peer
-    replica = peer and peer.rebalancer.replicas.by_shard.get(shard)
+    replica = peer and peer.components.rebalancer.replicas.by_shard.get(shard)
     return replica.shard.writes(full_key) if replica else ()
 
 

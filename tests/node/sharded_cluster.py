@@ -49,18 +49,18 @@ def on_peer(node, function):
 
 
 def map_names(node):
-    return on_peer(node, lambda peer: peer.shard_names.matching(""))
+    return on_peer(node, lambda peer: peer.components.shard_names.matching(""))
 
 
 def forget_name(node, name):
     """Make the map `name` look as if release 0.3.0 had written it."""
-    on_peer(node, lambda peer: peer.shard_names.remove(name))
+    on_peer(node, lambda peer: peer.components.shard_names.remove(name))
     node.sync(acks="all", timeout=10)
 
 
 def leave_without_handoff(node):
     def skip_handoff(peer):
-        peer.rebalancer.leave = lambda now, on_done: on_done(now)
+        peer.components.rebalancer.leave = lambda now, on_done: on_done(now)
 
     on_peer(node, skip_handoff)
     node.leave()

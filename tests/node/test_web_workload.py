@@ -73,7 +73,9 @@ async def measure(cluster):
     for name in WORKERS:
         peer = internal_api.peer(cluster[name])
         assert [*cluster[name].names()] == ["requests"]
-        assert not any(len(each.shard) for each in peer.rebalancer.replicas.by_shard.values())
+        assert not any(
+            len(each.shard) for each in peer.components.rebalancer.replicas.by_shard.values()
+        )
         entries = max(entries, len(peer.store.entries))
     disk = sum(disk_bytes(cluster, name) for name in WORKERS) // len(WORKERS)
     newcomer = await cluster.restart(NEWCOMER, lose_disk=True)

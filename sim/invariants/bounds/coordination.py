@@ -25,8 +25,8 @@ def _presence(peer: Peer, scale: Scale) -> Iterator[Size]:
     Applications may add any number of presence entries, so the indexes are compared with the
     entries. Each candidacy in an election subscribes to one topic. The caches of owners have caps.
     """
-    ownership = peer.ownership
-    presences = peer.presences
+    ownership = peer.components.ownership
+    presences = peer.components.presences
     entries = sum(map(len, presences._entries_by_replica.values()))
     # Another member may have deleted local entries, which are not restored during a leave.
     unrestored = len(presences._keys_to_reconcile)
@@ -35,7 +35,7 @@ def _presence(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "members with visible presence entries", len(presences._running), scale.members
     yield "presence topics", len(presences._topics), entries
     yield "local presence entries", len(presences._local_entries), entries + 1 + unrestored
-    yield "topic subscribers", followers, len(peer.elections.candidacies)
+    yield "topic subscribers", followers, len(peer.components.elections.candidacies)
     yield "exited replicas", len(presences._orphaned_since), len(presences._entries_by_replica)
     yield "local presence entries to restore", unrestored, len(presences._local_entries)
     yield "replicas with presence entries", len(presences._entries_by_replica), replicas
@@ -48,7 +48,7 @@ def _approximate_limits(peer: Peer, scale: Scale) -> Iterator[Size]:
 
     A member counts hits for a capped number of keys, and publishes a capped number of those counts.
     """
-    counters = peer.rate_counters
+    counters = peer.components.rate_counters
     unpublished = len(counters._changed)
     replicas = peer.store.context.replicas + scale.members
     yield "counts to publish", unpublished, len(counters._tallies)
@@ -65,8 +65,8 @@ def _exact_limits(peer: Peer, _: Scale) -> Iterator[Size]:
     Members vote to divide the quota of each time window into shares, and borrow from each other's
     shares. The application chooses the keys, so every table has a cap.
     """
-    exact_limits = peer.exact_limits
-    quotas = peer.quotas
+    exact_limits = peer.components.exact_limits
+    quotas = peer.components.quotas
     yield "quota borrow requests", len(exact_limits._borrow_requests), MAX_BORROW_REQUESTS
     yield "cached quota loans", len(exact_limits._loans), MAX_CACHED_LOANS
     yield "windows with evicted shares", len(exact_limits._evicted), MAX_EVICTED_WINDOWS
@@ -86,7 +86,7 @@ def _services(peer: Peer, scale: Scale) -> Iterator[Size]:
     Applications may register any number of records, so the indexes are compared with the records.
     Changes may wait only while their notification is scheduled.
     """
-    services = peer.services
+    services = peer.components.services
     unscheduled = 0 if "services" in peer.components.work else len(services._changed)
     records = sum(map(len, services._records_by_provider.values()))
     local = len(services._local_records)

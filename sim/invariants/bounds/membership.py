@@ -76,7 +76,7 @@ def _probes(peer: Peer, scale: Scale) -> Iterator[Size]:
 
     Each kind of probe in flight has a cap, and results are kept once per member.
     """
-    mtu_check = peer.mtu_check
+    mtu_check = peer.components.mtu_check
     prober = peer.components.prober
     yield "unreachable members", len(prober.failed_direct), scale.members
     yield "MTU trials", len(mtu_check._trials.running), scale.members
@@ -128,10 +128,11 @@ def _joins(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "addresses that responded", len(reconnect._responders), 2 * scale.members
     yield "awaited addresses", len(reconnect._join_deadlines), 2 * scale.members
     yield "once occupied addresses", len(reconnect._once_occupied), 2 * scale.members
-    yield "closed ports", len(reconnect.closed_ports.addresses), 2 * scale.members
-    yield "ports closed before a leave", len(peer.closed_ports._before_leave), 2 * scale.members
-    yield "hosts with closed ports", len(peer.closed_ports._hosts), 2 * scale.members
-    yield "recorded join requests", len(reconnect.closed_ports._requests), MAX_RECORDED_REQUESTS
+    closed_ports = peer.components.closed_ports
+    yield "closed ports", len(closed_ports.addresses), 2 * scale.members
+    yield "ports closed before a leave", len(closed_ports._before_leave), 2 * scale.members
+    yield "hosts with closed ports", len(closed_ports._hosts), 2 * scale.members
+    yield "recorded join requests", len(closed_ports._requests), MAX_RECORDED_REQUESTS
     yield "hosts that cannot decrypt", len(reconnect._decrypt_failure_hosts), 2 * scale.members
     yield "addresses of other clusters", len(reconnect._shared_port_addresses), 2 * scale.members
     yield "pending join requests", len(reconnect._pending_joins), MAX_PENDING_JOINS
@@ -150,9 +151,9 @@ def _readiness(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "members admitted early", len(check.responder._admitted_early), scale.members
     yield "search reports", len(check.search.reports), scale.members
     yield "searching members", len(check.receiver.searching_members), scale.members
-    yield "goals of cluster data", len(peer.cluster_data._goals), MAX_GOALS
-    yield "sources of shards", len(peer.placement.announcements.sources), MAX_MEMBERS
-    shards = peer.rebalancer.readiness
+    yield "goals of cluster data", len(peer.components.cluster_data._goals), MAX_GOALS
+    yield "sources of shards", len(peer.components.placement.announcements.sources), MAX_MEMBERS
+    shards = peer.components.rebalancer.readiness
     yield "saved sources of shards", len(shards._saved_sources), MAX_MEMBERS
     yield "unreachable sources of shards", len(shards.unreachable_sources), MAX_MEMBERS
     yield "failures before the wait for shards", len(shards._earlier_failures), MAX_MEMBERS
@@ -169,14 +170,16 @@ def _expected_members(peer: Peer, scale: Scale) -> Iterator[Size]:
     They have one entry per member or data directory. Name conflicts can recur, so their records
     have a cap.
     """
-    quorum = peer.components.quorum
+    components = peer.components
+    quorum = components.quorum
     yield "expected members", len(quorum._known) + len(quorum._remembered), scale.members
     yield "unresponsive expected members", len(quorum._unresponsive_since), scale.members
-    yield "detected clones", len(peer.components.clone_detector._candidates), MAX_CONFLICTS
-    yield "lists of missing members", len(peer.components.missing_members._fetched), MAX_MEMBERS
-    yield "unresponsive local processes", len(peer.local_sources.unresponsive), MAX_MEMBERS
-    yield "expected subdirectories", len(peer.placement.expected_directories), MAX_MEMBERS
-    yield "previous names", len(peer.components.inbox._previous_name_hashes), MAX_PREVIOUS_NAMES
+    yield "detected clones", len(components.clone_detector._candidates), MAX_CONFLICTS
+    yield "lists of missing members", len(components.missing_members._fetched), MAX_MEMBERS
+    local_sources = components.readiness_check.local_sources
+    yield "unresponsive local processes", len(local_sources.unresponsive), MAX_MEMBERS
+    yield "expected subdirectories", len(components.placement.expected_directories), MAX_MEMBERS
+    yield "previous names", len(components.inbox._previous_name_hashes), MAX_PREVIOUS_NAMES
 
 
 def _graceful_leave(peer: Peer, scale: Scale) -> Iterator[Size]:
@@ -193,8 +196,8 @@ def _graceful_leave(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "known leavers", len(leave._handoff._leavers), scale.members
     yield "polled handoff recipients", len(leave._handoff._polled_at), scale.members
     yield "contexts of handoff recipients", len(leave._handoff._confirmed), scale.members
-    yield "losses to publish", len(peer.losses._unpublished), scale.members
-    yield "losses to log", len(peer.losses._unlogged), scale.members
+    yield "losses to publish", len(peer.components.losses._unpublished), scale.members
+    yield "losses to log", len(peer.components.losses._unlogged), scale.members
     yield "accepted successions", len(succession._accepted), scale.members
     yield "leave acks", len(leave._notices._acknowledged), scale.members
     yield "commit requests of a handoff", len(peer.components.handoff._committing), MAX_MEMBERS

@@ -76,7 +76,7 @@ def _encryption(peer: Peer, scale: Scale) -> Iterator[Size]:
     Secrets and sessions have caps, and a member keeps its current and its previous private key.
     Each member reports one keyring.
     """
-    keys = peer.keys
+    keys = peer.components.keys
     channel = peer.components.channel
     max_expelled = len(keys.ring.expulsions) + scale.members
     yield "remote keyring versions", len(keys._fingerprints), scale.members

@@ -23,8 +23,8 @@ def _placement(peer: Peer, scale: Scale) -> Iterator[Size]:
     announcements can outlive them. A stopped member's shards are orphaned if no other member is
     known to have them.
     """
-    departures = peer.rebalancer._departures
-    placement = peer.rebalancer.placement
+    departures = peer.components.rebalancer._departures
+    placement = peer.components.rebalancer.placement
     announcements = placement.announcements
     yield "members with possibly lost shards", len(departures._possibly_lost), scale.members
     yield "shard holders without a disk", len(departures._diskless), scale.members
@@ -34,8 +34,9 @@ def _placement(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "shard assignments", len(placement._assignments), scale.members
     yield "preferred shard assignments", len(placement._preferred), scale.members
     yield "members with postponed shards", len(placement.postponed), scale.members
-    yield "declined shards", len(peer.rebalancer._postponement._declined), SHARDS
-    yield "shards with reserved room", len(peer.rebalancer._postponement._reserved), SHARDS
+    postponement = peer.components.rebalancer._postponement
+    yield "declined shards", len(postponement._declined), SHARDS
+    yield "shards with reserved room", len(postponement._reserved), SHARDS
     yield "cached shard preference lists", len(placement._orders), SHARDS
     yield "cached lists of complete replicas", len(placement._complete_members), SHARDS
     yield "members that had shards", len(announcements.statuses), scale.keys + scale.updates
@@ -49,7 +50,7 @@ def _expiry(peer: Peer, _: Scale) -> Iterator[Size]:
     The work is tracked per shard, and per remembered step of the local clock. A write is
     untrusted if it precedes the last start or host sleep, because the clock may have been set.
     """
-    expiry = peer.rebalancer.expiry
+    expiry = peer.components.rebalancer.expiry
     yield "shards with garbage", len(expiry.garbage), SHARDS
     yield "shards with expired entries", len(expiry._expired_before), SHARDS
     yield "shards with untrusted writes", len(expiry._untrusted_writes), SHARDS
@@ -62,7 +63,7 @@ def _replicas(peer: Peer, scale: Scale) -> Iterator[Size]:
     A member has at most one copy of each shard, which can move to or from each other member. A
     shard is unsettled if the next round of rebalancing must examine it.
     """
-    rebalancer = peer.rebalancer
+    rebalancer = peer.components.rebalancer
     replicas = rebalancer.replicas
     yield "shards to move", len(rebalancer._transfers.moves), 2 * SHARDS * scale.members
     yield "members with failed moves", len(rebalancer._transfers._failures), scale.members
@@ -81,19 +82,20 @@ def _writes(peer: Peer, _: Scale) -> Iterator[Size]:
     a retried atomic operation. A lagging replica has yet to store an acknowledged write. The
     value of a write that a newer write has superseded is kept for the caller's retry.
     """
-    executor = peer.shard_coordinator._executor
-    yield "shards with local writes", len(peer.shard_coordinator.reader.own_writes), SHARDS
+    coordinator = peer.components.shard_coordinator
+    executor = coordinator._executor
+    yield "shards with local writes", len(coordinator.reader.own_writes), SHARDS
     yield "IDs of atomic operations", len(executor.history._by_id), len(executor.history._records)
     yield "writes with lagging replicas", len(executor._replicator._lagging), MAX_LAGGING_WRITES
     yield "kept values", len(executor._kept_values), MAX_KEPT_BYTES // MIN_KEPT_BYTES
     yield "atomic operations", len(executor.history._records), MAX_REMEMBERED_OPERATIONS
-    writer = peer.shard_coordinator._writer
+    writer = coordinator._writer
     yield "keys with abandoned writes", len(writer._min_stamps), MAX_ABANDONED_KEYS
 
 
 def _names(peer: Peer, _: Scale) -> Iterator[Size]:
     """Measure the tracking of erasures, which has at most one entry per registered name."""
-    names = peer.shard_names
+    names = peer.components.shard_names
     yield "maps that are being erased", len(names.erasing), len(names.by_prefix)
     yield "maps that were used during an erasure", len(names._reused), len(names.by_prefix)
     yield "running erasures of maps", len(names._running_erasures), MAX_RUNNING_ERASURES

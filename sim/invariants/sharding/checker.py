@@ -70,7 +70,7 @@ class ShardingChecker:
         self.connectivity.interrupt()
         for key, writes in self._writes.items():
             # `once_complete` includes the replicas that were complete before the restart.
-            if peer.rebalancer.replicas.once_complete & (1 << shard_number(key)):
+            if peer.components.rebalancer.replicas.once_complete & (1 << shard_number(key)):
                 for write in writes:
                     write.is_propagated &= has_write(peer, key, write)
 
@@ -271,26 +271,30 @@ class ConvergenceChecker:
         if not self._writes:
             return
         peers = current_peers(running_hosts(self._hosts, core))
-        if not any(peer.rebalancer.is_used or peer.rebalancer.placement.is_used for peer in peers):
+        if not any(
+            peer.components.rebalancer.is_used or peer.components.rebalancer.placement.is_used
+            for peer in peers
+        ):
             return  # Every disk that knew of the sharded map was lost.
-        complete_masks = [peer.rebalancer.replicas.complete for peer in peers]
+        complete_masks = [peer.components.rebalancer.replicas.complete for peer in peers]
         # A member outside the core may have the only complete replica of a shard. The core keeps
         # waiting for that member, so such shards are skipped.
         checked = reduce(or_, complete_masks, 0)
         if len(core) == len(self._hosts):
             checked = shard_numbers.all_shards()
         for peer, complete in zip(peers, complete_masks, strict=True):
-            assigned = peer.rebalancer.placement.assigned_shards(peer.name) & checked
-            stored = sum(1 << number for number in peer.rebalancer.replicas.by_shard) & checked
+            assigned = peer.components.rebalancer.placement.assigned_shards(peer.name) & checked
+            rebalancer = peer.components.rebalancer
+            stored = sum(1 << number for number in rebalancer.replicas.by_shard) & checked
             if stored != assigned or complete != assigned:
                 surplus = (stored & ~assigned).bit_count()
                 missing = (assigned & ~complete).bit_count()
                 yield f"{peer.name} has {surplus} surplus shards and is missing {missing}"
             # The limits of simulated peers do not count shards, so every replica fits.
-            if peer.rebalancer.placement.postponed:
+            if peer.components.rebalancer.placement.postponed:
                 yield f"{peer.name} lists postponed shards although they fit"
-        required = min(peers[0].rebalancer.placement.replication_factor, len(peers))
-        tables = [peer.rebalancer.replicas.by_shard for peer in peers]
+        required = min(peers[0].components.rebalancer.placement.replication_factor, len(peers))
+        tables = [peer.components.rebalancer.replicas.by_shard for peer in peers]
         for number in bit_positions(checked):
             summaries = [table[number].shard.summary() for table in tables if number in table]
             if len(summaries) != required or len(set(summaries)) != 1:
@@ -311,7 +315,8 @@ class ConvergenceChecker:
                 continue
             for peer in peers:
                 replica = replica_of(peer, key)
-                if replica is None or not peer.rebalancer.replicas.is_complete(shard_number(key)):
+                replicas = peer.components.rebalancer.replicas
+                if replica is None or not replicas.is_complete(shard_number(key)):
                     continue
                 number = visible_number(replica, key, self._hosts[0])
                 is_older = self._order.is_older(key, number, last, is_final=True)

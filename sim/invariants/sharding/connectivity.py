@@ -82,7 +82,7 @@ def can_hand_off(leaver: Host, other: Host, network: Network, now: int) -> bool:
     """Return whether `other` is on the same side of every partition as `leaver`."""
     directions = (leaver.index, other.index), (other.index, leaver.index)
     is_cut = any(network._is_cut(source, destination, now) for source, destination in directions)
-    return not is_cut and other.member not in leaver.process.roster.failed()
+    return not is_cut and other.member not in leaver.process.components.roster.failed()
 
 
 def is_reachable(reader: Host, other: Host, network: Network, now: int) -> bool:

@@ -98,7 +98,7 @@ class DurabilityChecker:
         exact_copies = self._count_replicas(key, write, or_later=False)
         copies = max(min(found, required), exact_copies)
         # Replicas beyond the replication factor are handed off.
-        self._copies[write] = min(copies, peer.rebalancer.placement.replication_factor)
+        self._copies[write] = min(copies, peer.components.rebalancer.placement.replication_factor)
 
     def _limits_of_leavers(self, writer: Host, network: Network, now: int) -> Iterator[int]:
         """Yield, for each leaving member, how many replicas can remain after its handoff.
@@ -130,7 +130,7 @@ class DurabilityChecker:
 
         The handoff can finish before the member learns of a process that has just started.
         """
-        rebalancer = host.process.rebalancer
+        rebalancer = host.process.components.rebalancer
         if not rebalancer.replicas.by_shard:
             return
         # Each participant publishes a status, whose epoch identifies one start of the member.
@@ -142,7 +142,11 @@ class DurabilityChecker:
 
     def on_exit(self, host: Host, network: Network, now: int) -> None:
         """Record a process exit, which counts as a failure if the process still holds replicas."""
-        if self._writes and host.peer is not None and host.peer.rebalancer.replicas.by_shard:
+        if (
+            self._writes
+            and host.peer is not None
+            and host.peer.components.rebalancer.replicas.by_shard
+        ):
             self.forget_repaired_failures(now)
             self._failed_processes.add(ProcessId(host.index, host.boots if host.diskless else 0))
             self._failed_at = now
@@ -157,7 +161,7 @@ class DurabilityChecker:
         if host.peer is None or host.peer.phase == "running":
             return len(others)
         reachable = sum(can_hand_off(host, other, network, now) for other in others)
-        wanted = min(len(others), host.peer.rebalancer.placement.replication_factor)
+        wanted = min(len(others), host.peer.components.rebalancer.placement.replication_factor)
         self._report.exempt(Exemption.HANDOFF_IN_PARTITION, when=reachable < wanted)
         return reachable
 
@@ -178,13 +182,14 @@ class DurabilityChecker:
         peers = [host.process for host in self._hosts if host.running]
         # A member that does not take part yet reports that nothing is missing.
         is_known = all(
-            p.rebalancer.is_used and p.rebalancer.placement.knows_participants for p in peers
+            p.components.rebalancer.is_used and p.components.rebalancer.placement.knows_participants
+            for p in peers
         )
         if (
             peers
             and is_known
             and not self._has_undetected_failure(peers)
-            and not any(peer.rebalancer.placement.under_replicated() for peer in peers)
+            and not any(peer.components.rebalancer.placement.under_replicated() for peer in peers)
             and not any(map(self._is_only_on_disks, self._writes))
         ):
             self._failed_processes.clear()
@@ -273,5 +278,5 @@ def _is_on_disk(host: Host, key: str, write: Write) -> bool:
 
 def _required_replicas(peer: Peer, key: str) -> int:
     """Return the number of replicas that `key` needs, according to `peer`."""
-    placement = peer.rebalancer.placement
+    placement = peer.components.rebalancer.placement
     return min(placement.replication_factor, len(placement.preference_list(shard_number(key))))

@@ -94,7 +94,8 @@ class WriteOrder:
     def count_tombstones(self, now: int) -> None:
         """Record whether a member has so many tombstones that it may purge them early."""
         for peer in current_peers(self._hosts):
-            count = sum(len(r.shard.tombstones) for r in peer.rebalancer.replicas.by_shard.values())
+            replicas = peer.components.rebalancer.replicas.by_shard.values()
+            count = sum(len(r.shard.tombstones) for r in replicas)
             if count >= peer.components.timing.horizon_events:
                 self._too_many_tombstones_at = now
 
@@ -187,7 +188,7 @@ class WriteOrder:
 
         The name alone proves nothing, because members that have never met may have the same name.
         """
-        announcements = peer.rebalancer.placement.announcements
+        announcements = peer.components.rebalancer.placement.announcements
         if host.member not in announcements.participants():
             return False
         # These are the processes that published the shard announcements under this name.

@@ -74,7 +74,9 @@ def shard_number(key: str) -> int:
 
 def replica_of(peer: Peer | None, key: str) -> Shard | None:
     """Return the replica that `peer` has of the shard of `key`, if any."""
-    replica = None if peer is None else peer.rebalancer.replicas.by_shard.get(shard_number(key))
+    if peer is None:
+        return None
+    replica = peer.components.rebalancer.replicas.by_shard.get(shard_number(key))
     return None if replica is None else replica.shard
 
 
@@ -86,7 +88,8 @@ def has_write(peer: Peer | None, key: str, write: Write) -> bool:
 
 def own_dot(peer: Peer, key: str) -> Dot | None:
     """Return the dot of the latest acknowledged write that `peer` remembers for `key`."""
-    return peer.shard_coordinator.reader.own_writes.get(shard_number(key), {}).get(encode_key(key))
+    own_writes = peer.components.shard_coordinator.reader.own_writes
+    return own_writes.get(shard_number(key), {}).get(encode_key(key))
 
 
 def visible_number(replica: Shard, key: str, any_host: Host) -> int | None:
@@ -143,7 +146,7 @@ class WriteExpiry:
         has_executor = any(
             write.dot in replica.own_dots
             for peer in current_peers(host for host in self._hosts if not host.clocks.error)
-            if (replica := peer.rebalancer.replicas.by_shard.get(write.shard))
+            if (replica := peer.components.rebalancer.replicas.by_shard.get(write.shard))
         )
         return self._report.exempt(Exemption.EXPIRY_NOT_CORRECTED, when=not has_executor)
 
@@ -215,7 +218,7 @@ class MissedWrites:
     def _is_separate(self, peer: Peer, key: str, write: Write) -> bool:
         """Return whether `peer` started a new cluster, and never met a member that has `write`."""
         # An inventory is a participant's published list of the shards that it stores.
-        inventories = peer.rebalancer.placement.announcements.inventories
+        inventories = peer.components.rebalancer.placement.announcements.inventories
         for host in self._hosts:
             may_have_write = host.peer is None or has_write(host.peer, key, write)
             if may_have_write and (

@@ -133,7 +133,9 @@ async def test_lag_of_another_member_is_reported_and_exported():
         peer = one._runtime.started_peer()
         sender = peer.components.membership.get("two")
         # A time in the future keeps the report from expiring on a busy host.
-        peer.lag.on_report(LagReport(29_000, 7), sender, clock() + 600 * SECOND)
+        peer.components.replication.lag.on_report(
+            LagReport(29_000, 7), sender, clock() + 600 * SECOND
+        )
         assert await findings_of(one, "data.behind") == [
             "two is 29 s behind, and is missing 7 updates"
         ]
@@ -375,7 +377,7 @@ async def test_removed_secret_is_reported_until_the_file_is_updated(tmp_path):
             "the secret in this member's settings was removed from the cluster"
         ]
         file.write_text(new)
-        await eventually(lambda: not one._runtime.started_peer().keys.is_secret_outdated)
+        await eventually(lambda: not one._runtime.started_peer().components.keys.is_secret_outdated)
         assert not await findings_of(one, "secret.outdated")
 
 

@@ -240,7 +240,7 @@ async def test_service_names_differing_only_in_case_are_merged():
 
 async def test_local_registration_is_visible_immediately():
     async with discovery_agent() as agent:
-        services = agent.node._runtime.started_peer().services
+        services = agent.node._runtime.started_peer().components.services
         zone = dns_zone.Zone(agent.node, "dc1")
         responder = dns_responder.Responder(zone, lambda: True, lambda: services.is_stale)
         query = dns.message.make_query("web.service.consul", "A").to_wire()

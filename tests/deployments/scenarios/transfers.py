@@ -55,7 +55,7 @@ class InterruptedTransfer(BulkScenario):
         receiver = self._orchestrator.spawn(self._fleet.new_host(), 0)
         with record_calls("gossip.sharding.transfers.Transfers._merge") as merges:
             await wait_for_moment(self._timeline, lambda: _count_stored(receiver), "the join")
-            rebalancer = receiver.runtime.peer.rebalancer
+            rebalancer = receiver.runtime.peer.components.rebalancer
             assigned = rebalancer.placement.assigned_shards(receiver.name)
             total = sum(has_shard(assigned, locate(NAME, key)[0]) for key in entries)
             await self._wait_until_inside("the transfer", lambda: _count_stored(receiver), total)
@@ -75,7 +75,7 @@ def _count_stored(process: Process) -> int:
     """Return the number of bulk entries in the replicas of `process`."""
     if process.runtime.peer is None:
         return 0
-    replicas = process.runtime.peer.rebalancer.replicas.by_shard.values()
+    replicas = process.runtime.peer.components.rebalancer.replicas.by_shard.values()
     return sum(b"bulk" in key for replica in replicas for key in replica.shard.all_keys())
 
 

@@ -76,7 +76,9 @@ class QuotaCluster:
             if hits and hits[0].admitted:
                 self.admitted[key, peer.store.clock.wall() // self.length] += n
 
-        hits.append(peer.exact_limits.hit(key, self.length, RATE, n, self.net.now, count))
+        hits.append(
+            peer.components.exact_limits.hit(key, self.length, RATE, n, self.net.now, count)
+        )
         count()
         self.net.perform_effects(peer)
         return hits[0]

@@ -25,7 +25,7 @@ def disk(net):
 
 def hit(net, key=KEY):
     peer = net.peers["n0"]
-    peer.rate_counters.add(key, WINDOW_NS, 1)
+    peer.components.rate_counters.add(key, WINDOW_NS, 1)
     net.perform_effects(peer)
 
 
@@ -33,11 +33,11 @@ def hold_second_hit(net):
     for _ in range(2):
         hit(net)
         net.run(0.05)
-    assert net.peers["n0"].rate_counters.has_unpublished()
+    assert net.peers["n0"].components.rate_counters.has_unpublished()
 
 
 def counted(peer):
-    current, _previous = peer.rate_counters.counted(KEY, WINDOW_NS)
+    current, _previous = peer.components.rate_counters.counted(KEY, WINDOW_NS)
     return current
 
 
@@ -92,7 +92,7 @@ def test_partition_that_heals_ends_the_hold(net):
         hit(net)
         hits += 1
         net.run(0.02)
-    assert not net.peers["n0"].rate_counters.has_unpublished()
+    assert not net.peers["n0"].components.rate_counters.has_unpublished()
     net.until(lambda: counted(other) == hits, 5)
 
 
@@ -109,5 +109,5 @@ def test_flood_of_keys_is_published_at_the_usual_rate(net):
         for number in range(200):
             hit(net, bytes([1, step, number]).ljust(KEY_BYTES))
         net.run(0.01)
-    published = len(net.peers["n0"].rate_counters._published)
+    published = len(net.peers["n0"].components.rate_counters._published)
     assert published <= 0.3 * MAX_PUBLISHED_PER_SECOND + 2 * MAX_HELD_KEYS

@@ -273,7 +273,7 @@ def test_leaving_member_spends_nothing_that_it_has_saved(has_crashed):
     while peer.phase != "left":
         cluster.submit("n0")
         cluster.net.step()
-    assert peer.exact_limits.take(KEY, cluster.length, RATE, 1) is not True
+    assert peer.components.exact_limits.take(KEY, cluster.length, RATE, 1) is not True
     cluster.net.kill("n0")
     cluster.start("n0")
     cluster.drain()

@@ -15,13 +15,13 @@ def test_absent_member_can_be_expelled():
         net.kill(name)
     one = net.peer("n0", recovered=disks["n0"])
     net.peer("n1", join=[address_of("n0")], recovered=disks["n1"])
-    net.until(lambda: [member.name for member in one.roster.absent()] == ["n2"], 60)
+    net.until(lambda: [member.name for member in one.components.roster.absent()] == ["n2"], 60)
 
     one.keys.expel(["n2"], NEW, net.now)
     one._finish_step(net.now)
     net.perform_effects(one)
     net.until(lambda: not one.keys.unsynced_members(), 5)
-    assert one.roster.absent() == ()
+    assert one.components.roster.absent() == ()
     net.peer("n2", join=[address_of("n0")], recovered=disks["n2"])
     net.run(20)
     for name in ("n0", "n1"):

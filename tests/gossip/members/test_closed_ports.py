@@ -49,5 +49,5 @@ def test_leave_relies_on_earlier_errors_only_if_the_host_limits_its_rate(interva
     for seconds in (interval, age):
         peer.report_port_unreachable(join_requests(net, peer)[0], net.now)
         net.run(seconds)
-    peer.closed_ports.on_leave(net.now)
-    assert (SEED in peer.closed_ports.addresses) == is_valid
+    peer.components.closed_ports.on_leave(net.now)
+    assert (SEED in peer.components.closed_ports.addresses) == is_valid

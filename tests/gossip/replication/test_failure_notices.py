@@ -57,7 +57,9 @@ def test_delete_wins_although_members_were_replaced_during_the_partition(replace
 def test_delete_wins_if_the_put_arrives_after_the_leave_of_its_writer(delay, is_erasing):
     sim = partition_with_unsent_put()
     if is_erasing:
-        sim["n1"]._peer().stability.on_erasure(CausalContext(), sim["n1"]._clock)
+        sim["n1"]._peer().components.replication.stability.on_erasure(
+            CausalContext(), sim["n1"]._clock
+        )
     sim.link("n0", "n1", delay=delay)
     sim.link("n2", "n1", loss=1.0)
     sim.heal()
@@ -119,10 +121,10 @@ def test_new_member_names_the_failed_member_and_can_force_it_to_leave():
     sim = partition_with_unsent_put()
     replace_members(sim, ["n1", "n0"])
     assert "n2" not in sim["n0"].members()
-    assert sim["n0"]._peer().roster.awaited() == ["n2"]
+    assert sim["n0"]._peer().components.roster.awaited() == ["n2"]
     assert sim["n0"].force_leave("n2")
     sim.run(10.0)
-    assert sim["n1"]._peer().roster.awaited() == []
+    assert sim["n1"]._peer().components.roster.awaited() == []
     assert not has_tombstone(sim["n1"])
 
 
@@ -227,7 +229,7 @@ def test_notice_may_expire_during_a_truncation(monkeypatch, reads):
     sim = Simulation(nodes=1, seed=5)
     sim.run(5.0)
     node = sim["n0"]
-    stability = node._peer().stability
+    stability = node._peer().components.replication.stability
     results = iter([["gone"]] * reads)
     monkeypatch.setattr(FailureNotices, "unlisted", lambda _: next(results, []))
     stability.truncate(node._clock)

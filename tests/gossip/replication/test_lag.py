@@ -33,16 +33,16 @@ def test_member_behind_a_small_mtu_warns_once_and_is_visible_until_it_recovers(m
         if second < 9:
             assert "behind" not in warnings(net, "n2")
     for peer in (writer, observer, slow):
-        assert 24 <= peer.lag.by_member(net.now)["n2"].age_ns / SECOND <= 30
-    assert observer.lag.by_member(net.now)["n1"] == NO_LAG
+        assert 24 <= peer.components.replication.lag.by_member(net.now)["n2"].age_ns / SECOND <= 30
+    assert observer.components.replication.lag.by_member(net.now)["n1"] == NO_LAG
     assert [warnings(net, name).count("behind") for name in net.peers] == [0, 0, 1]
 
     monkeypatch.undo()
     net.until(net.has_same_data, 60)
     net.run(1.5)
     for peer in (writer, observer, slow):
-        assert peer.lag.by_member(net.now) == {peer.name: NO_LAG}
-        assert "sample" not in peer.lag._timers
+        assert peer.components.replication.lag.by_member(net.now) == {peer.name: NO_LAG}
+        assert "sample" not in peer.components.replication.lag._timers
 
 
 @pytest.mark.parametrize("delay", [3, 29, 200])
@@ -51,13 +51,15 @@ def test_steady_lag_is_measured_with_a_bounded_history(delay):
     (peer,) = net.cluster(1)
     friend = net.friend(peer)
     for second in range(1, 3 * delay):
-        peer.lag.on_announced(friend.name, CausalContext([("writer", 1, second)]), net.now)
+        peer.components.replication.lag.on_announced(
+            friend.name, CausalContext([("writer", 1, second)]), net.now
+        )
         if second > delay:
             peer.store.context.add(("writer", second - delay))
-            lag = peer.lag.by_member(net.now)[peer.name]
+            lag = peer.components.replication.lag.by_member(net.now)[peer.name]
             assert 0.9 * delay - 2 <= lag.age_ns / SECOND <= delay
             assert lag.missing_updates == delay
-            assert len(peer.lag._samples[friend.name]) <= MAX_LAG_SAMPLES
+            assert len(peer.components.replication.lag._samples[friend.name]) <= MAX_LAG_SAMPLES
         net._advance(1)
 
 
@@ -67,7 +69,7 @@ def test_busy_members_have_no_lag_and_send_no_reports():
     for number in range(600):
         for peer in peers:
             peer.map("m")[peer.name] = number
-            assert peer.lag.by_member(net.now)[peer.name].age_ns < SECOND / 5
+            assert peer.components.replication.lag.by_member(net.now)[peer.name].age_ns < SECOND / 5
         net.run(0.02)
     assert not captured(net, LagReport)
 
@@ -78,10 +80,10 @@ def test_updates_that_died_with_their_writer_are_not_lag():
     friend = net.friend(peer)
     friend.sends(peer, Push(5, 0, b""))
     net.run(3)
-    assert peer.lag.by_member(net.now)[peer.name] == Lag(2 * SECOND, 5)
+    assert peer.components.replication.lag.by_member(net.now)[peer.name] == Lag(2 * SECOND, 5)
     net.cut([peer.name], [friend.name])
     net.until(lambda: net.member_events("MemberFailed"), 120)
-    assert peer.lag.by_member(net.now) == {peer.name: NO_LAG}
+    assert peer.components.replication.lag.by_member(net.now) == {peer.name: NO_LAG}
     assert "behind" not in warnings(net, peer.name)
 
 
@@ -90,6 +92,6 @@ def test_report_expires_unless_it_is_repeated():
     (peer,) = net.cluster(1)
     net.friend(peer).sends(peer, LagReport(29_000, 7))
     net.run(1)
-    assert peer.lag.by_member(net.now)["friend"] == Lag(29 * SECOND, 7)
+    assert peer.components.replication.lag.by_member(net.now)["friend"] == Lag(29 * SECOND, 7)
     net.run(8)
-    assert "friend" not in peer.lag.by_member(net.now)
+    assert "friend" not in peer.components.replication.lag.by_member(net.now)

@@ -87,7 +87,7 @@ class World:
             self.join()
         self.net.until(self.net.has_converged, 60)
         for peer in self.running():
-            peer.rebalancer.participate(self.net.now)
+            peer.components.rebalancer.participate(self.net.now)
             peer._finish_step(self.net.now)
             self.net.perform_effects(peer)
         self.net.until(lambda: self.under_replicated_count() == 0, 60)
@@ -113,7 +113,7 @@ class World:
         peer = self.net.peer(
             name, join=others[:3], recovered=recovered, tags={"zone": str(number % self.zones)}
         )
-        peer.rebalancer.settings = self.copies, 1.0
+        peer.components.rebalancer.settings = self.copies, 1.0
 
     def crash(self, name):
         self.crashes.append(self.now)
@@ -122,14 +122,17 @@ class World:
     def under_replicated_count(self):
         """Return the highest number of under-replicated shards that any running member reports."""
         return max(
-            (peer.rebalancer.placement.under_replicated().bit_count() for peer in self.running()),
+            (
+                peer.components.rebalancer.placement.under_replicated().bit_count()
+                for peer in self.running()
+            ),
             default=0,
         )
 
     # The adversary.
 
     def holds(self, peer, operation):
-        copy = peer.rebalancer.replicas.by_shard.get(shard_of(encode_key(operation.key)))
+        copy = peer.components.rebalancer.replicas.by_shard.get(shard_of(encode_key(operation.key)))
         return copy is not None and operation.dot in copy.shard.seen
 
     def may_crash(self, peer):
@@ -219,14 +222,14 @@ class World:
             self.counters["unconfirmed" if error else "writes"] += 1
             if error is None:
                 operation.ended = now / SECOND
-                operation.dot = peer.shard_coordinator.reader.own_writes[shard][key]
+                operation.dot = peer.components.shard_coordinator.reader.own_writes[shard][key]
                 last = self.acked.get(operation.key)
                 if last is None or operation.began > last.began:
                     self.acked[operation.key] = operation
 
         value = DELETED if operation.deletes else operation.number
         until = self.net.now + 10 * SECOND
-        peer.shard_coordinator.put(shard, key, value, 0, until, self.net.now, done)
+        peer.components.shard_coordinator.put(shard, key, value, 0, until, self.net.now, done)
         peer._finish_step(self.net.now)
         self.net.perform_effects(peer)
 
@@ -237,7 +240,8 @@ class World:
         own_writes = [
             o
             for o in own_writes
-            if o.dot in peer.shard_coordinator.reader.own_writes.get(location[0], {}).values()
+            if o.dot
+            in peer.components.shard_coordinator.reader.own_writes.get(location[0], {}).values()
         ][-1:]
         known, began = self.required_put(key), self.now
 
@@ -266,7 +270,9 @@ class World:
             if known is not None and number is None and not deleted and self.quiet_since <= began:
                 self.problems.append(f"{now / SECOND:.2f}: {peer.name} does not find {known}")
 
-        peer.shard_coordinator.get([location], self.net.now + 5 * SECOND, self.net.now, done)
+        peer.components.shard_coordinator.get(
+            [location], self.net.now + 5 * SECOND, self.net.now, done
+        )
         peer._finish_step(self.net.now)
         self.net.perform_effects(peer)
 
@@ -313,7 +319,7 @@ class World:
                 if number in p.shards.replicas.by_shard
             }
             there = {
-                name: self.net.peers[name].rebalancer.replicas.is_complete(number)
+                name: self.net.peers[name].components.rebalancer.replicas.is_complete(number)
                 for name in copies
             }
             if sorted(copies) != holders or not all(there.values()):

@@ -59,9 +59,13 @@ class ShardedCluster:
         """Return whether every shard has a complete replica on each holder, and none elsewhere."""
         running = [peer for peer in self.net.peers.values() if peer.phase == "running"]
         for number in range(shard_numbers.SHARDS):
-            holders = running[0].rebalancer.placement.holders(number)
-            stored_on = [p.name for p in running if number in p.rebalancer.replicas.by_shard]
-            complete_on = [p.name for p in running if p.rebalancer.replicas.is_complete(number)]
+            holders = running[0].components.rebalancer.placement.holders(number)
+            stored_on = [
+                p.name for p in running if number in p.components.rebalancer.replicas.by_shard
+            ]
+            complete_on = [
+                p.name for p in running if p.components.rebalancer.replicas.is_complete(number)
+            ]
             if sorted(holders) != sorted(stored_on) or sorted(stored_on) != sorted(complete_on):
                 return False
         return True

@@ -9,7 +9,7 @@ from tests.gossip.sharding.cluster import ShardedCluster
 
 def test_tombstone_is_purged_only_after_every_other_replica_has_seen_it():
     cluster = ShardedCluster(1)
-    rebalancer = cluster["n0"].rebalancer
+    rebalancer = cluster["n0"].components.rebalancer
     key = encode_key("key")
     assert cluster.put("n0", "key", 1) is None
     shard = rebalancer.replicas.by_shard[shard_of(key)].shard

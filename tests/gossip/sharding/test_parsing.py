@@ -62,7 +62,7 @@ class Pair(ShardedCluster):
             self.settle(peer.name)
         self.net.run(1.5)
         for peer in self.first, self.second:
-            shard = peer.rebalancer.replicas.by_shard[0].shard
+            shard = peer.components.rebalancer.replicas.by_shard[0].shard
             empty_snapshot().load({key: shard.record(key) for key in shard.all_keys()})
 
 
@@ -71,9 +71,13 @@ def malformed(peer):
 
 
 def state(peer):
-    replicas = peer.rebalancer.replicas
+    replicas = peer.components.rebalancer.replicas
     contents = [r.shard.encode_missing(CausalContext()) for r in replicas.by_shard.values()]
-    return replicas.version, contents, len(peer.shard_coordinator._executor.history._records)
+    return (
+        replicas.version,
+        contents,
+        len(peer.components.shard_coordinator._executor.history._records),
+    )
 
 
 def foreign_shard(stamp=WALL + 60 * SECOND):
@@ -119,7 +123,7 @@ def ignore(*_):
 
 
 def write(peer, _to, now, **options):
-    peer.shard_coordinator.put(0, KEY, 2, 0, now + SECOND, now, ignore, **options)
+    peer.components.shard_coordinator.put(0, KEY, 2, 0, now + SECOND, now, ignore, **options)
 
 
 def increment(peer, to, now):
@@ -128,44 +132,46 @@ def increment(peer, to, now):
 
 def await_replicas(peer, to, now):
     pending = PendingWrite(WriteRequest(*PUT[1:]), now, now + SECOND, ignore)
-    peer.shard_coordinator._writer._await_replicas(pending, to, Stored(NO_DOT, None, SECOND), now)
+    peer.components.shard_coordinator._writer._await_replicas(
+        pending, to, Stored(NO_DOT, None, SECOND), now
+    )
 
 
 def read(peer, _to, now):
-    peer.rebalancer.replicas.revoke(1)
-    peer.shard_coordinator.get([(0, KEY)], now + SECOND, now, ignore)
+    peer.components.rebalancer.replicas.revoke(1)
+    peer.components.shard_coordinator.get([(0, KEY)], now + SECOND, now, ignore)
 
 
 def list_entries(peer, _to, now):
-    peer.rebalancer.replicas.revoke(1)
-    peer.shard_coordinator.list_entries({0: b""}, b"", now + SECOND, now, ignore)
+    peer.components.rebalancer.replicas.revoke(1)
+    peer.components.shard_coordinator.list_entries({0: b""}, b"", now + SECOND, now, ignore)
 
 
 def compare(peer, to, now):
-    contexts = {0: peer.rebalancer.replicas.by_shard[0].shard.seen.copy()}
-    peer.rebalancer._comparison.request(to, [0], contexts, now + SECOND, ignore, now)
+    contexts = {0: peer.components.rebalancer.replicas.by_shard[0].shard.seen.copy()}
+    peer.components.rebalancer._comparison.request(to, [0], contexts, now + SECOND, ignore, now)
 
 
 def compare_committed(peer, to, now):
     with pytest.MonkeyPatch.context() as patch:
-        comparison = peer.rebalancer._comparison
+        comparison = peer.components.rebalancer._comparison
         patch.setattr(comparison, "_request_type", lambda *_: RequestType.COMPARE_COMMITTED)
         compare(peer, to, now)
 
 
 def request_lookup(peer, to, now):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(peer.rebalancer._lookup, "_pollable_members", lambda: [to])
-        peer.rebalancer._lookup.request(1, ignore, now)
+        patch.setattr(peer.components.rebalancer._lookup, "_pollable_members", lambda: [to])
+        peer.components.rebalancer._lookup.request(1, ignore, now)
 
 
 def poll(peer, _to, now):
-    peer.rebalancer._lookup._begin_poll(now)
+    peer.components.rebalancer._lookup._begin_poll(now)
 
 
 def fetch(peer, to, now, seen=None):
-    peer.rebalancer._transfers.moves.append(Move(to, 0, seen))
-    peer.rebalancer._transfers.start(now)
+    peer.components.rebalancer._transfers.moves.append(Move(to, 0, seen))
+    peer.components.rebalancer._transfers.start(now)
 
 
 def push(peer, to, now):
@@ -173,19 +179,19 @@ def push(peer, to, now):
 
 
 def compare_snapshot(peer, to, now):
-    peer.shard_snapshots.compare(to, {0: UNSEEN_SUMMARY}, ignore, now)
+    peer.components.shard_snapshots.compare(to, {0: UNSEEN_SUMMARY}, ignore, now)
 
 
 def fetch_snapshot(peer, to, now):
-    peer.shard_snapshots.fetch(to, {0: empty_snapshot()}, ignore, now)
+    peer.components.shard_snapshots.fetch(to, {0: empty_snapshot()}, ignore, now)
 
 
 def push_snapshot(peer, to, now):
-    peer.shard_snapshots.push(to, [(0, foreign_shard(), CausalContext())], ignore, now)
+    peer.components.shard_snapshots.push(to, [(0, foreign_shard(), CausalContext())], ignore, now)
 
 
 def flush(peer, to, now):
-    peer.shard_snapshots.flush(to, 0, ignore, now)
+    peer.components.shard_snapshots.flush(to, 0, ignore, now)
 
 
 RESULTS = [[3, STAMP, pack(5), STAMP // 10**8]]
@@ -424,7 +430,7 @@ def test_error_in_a_response_callback_propagates(error, is_timeout):
         raise error("planted")
 
     pair, results = Pair(), []
-    pair.first.shard_snapshots.flush(pair.second.name, 0, fail, pair.net.now)
+    pair.first.components.shard_snapshots.flush(pair.second.name, 0, fail, pair.net.now)
     if is_timeout:
         pair.net.kill(pair.second.name)
     pair.settle(pair.first.name)

@@ -42,11 +42,11 @@ class Scenario:
 
     def __init__(self, cluster):
         self.cluster = cluster
-        order = cluster[AGGREGATOR].rebalancer.placement.preference_list(0)
+        order = cluster[AGGREGATOR].components.rebalancer.placement.preference_list(0)
         self.holder, *_, self.bystander, self.fallback = (
             cluster[name] for name in order if name != AGGREGATOR
         )
-        self.fallback.rebalancer._planner.plan = lambda *_: {}
+        self.fallback.components.rebalancer._planner.plan = lambda *_: {}
 
     def partition(self, *names):
         pair = {*map(address_of, names)}
@@ -54,10 +54,10 @@ class Scenario:
 
     def check_catch_up(self):
         """Check that the holder has the fallback's write as soon as its replica is complete."""
-        self.fallback.rebalancer.replicas.write(0, KEY, 1, WALL)
-        replicas = self.holder.rebalancer.replicas
+        self.fallback.components.rebalancer.replicas.write(0, KEY, 1, WALL)
+        replicas = self.holder.components.rebalancer.replicas
         replicas.revoke(1)
-        self.holder.rebalancer._begin_round(self.cluster.net.now)
+        self.holder.components.rebalancer._begin_round(self.cluster.net.now)
         self.cluster.settle(self.holder.name)
         self.cluster.net.until(lambda: replicas.is_complete(0), 20)
         assert replicas.by_shard[0].shard.latest(KEY) == (WALL, 1)
@@ -82,7 +82,7 @@ def test_member_that_the_aggregator_cannot_reach_is_asked_directly(cluster):
 
 @pytest.mark.slow
 def test_all_members_are_asked_if_the_aggregator_is_silent(cluster, sent):
-    cluster[AGGREGATOR].rebalancer._lookup._begin_poll = lambda _: None
+    cluster[AGGREGATOR].components.rebalancer._lookup._begin_poll = lambda _: None
     Scenario(cluster).check_catch_up()
     assert len(recipients(sent, RequestType.COMPARE_HASHES)) == SIZE - 1
 
@@ -93,7 +93,7 @@ def test_poll_that_began_before_the_request_is_not_used(cluster, sent):
     # The poll stays open for the bystander, after the fallback has responded without a replica.
     scenario.partition(AGGREGATOR, scenario.bystander.name)
     results = []
-    cluster[AGGREGATOR].rebalancer._lookup.request(
+    cluster[AGGREGATOR].components.rebalancer._lookup.request(
         1, lambda *args: results.append(args), cluster.net.now
     )
     cluster.settle(AGGREGATOR)
@@ -106,8 +106,8 @@ def test_poll_that_began_before_the_request_is_not_used(cluster, sent):
 @pytest.mark.slow
 def test_lookup_lists_the_shards_that_a_member_awaits(cluster):
     scenario, entries = Scenario(cluster), {}
-    scenario.fallback.rebalancer.placement.awaited = lambda: {"absent": 1}
-    scenario.holder.rebalancer._lookup.request(
+    scenario.fallback.components.rebalancer.placement.awaited = lambda: {"absent": 1}
+    scenario.holder.components.rebalancer._lookup.request(
         1, lambda found, _: entries.update(found), cluster.net.now
     )
     cluster.settle(scenario.holder.name)
@@ -120,9 +120,10 @@ def test_lookup_lists_the_shards_that_a_member_awaits(cluster):
 def test_leave_shares_polls_and_compares_only_the_shards_that_move(cluster, sent, monkeypatch):
     monkeypatch.setattr(replica_lookup, "MIN_LOOKUP_SAVINGS", 1)
     leaver = max(
-        cluster.net.peers.values(), key=lambda peer: len(peer.rebalancer.replicas.by_shard)
+        cluster.net.peers.values(),
+        key=lambda peer: len(peer.components.rebalancer.replicas.by_shard),
     )
-    moved = {*leaver.rebalancer.replicas.by_shard}
+    moved = {*leaver.components.rebalancer.replicas.by_shard}
     leaver.leave(cluster.net.now, handover=10 * SECOND)
     cluster.settle(leaver.name)
     cluster.net.run(8)

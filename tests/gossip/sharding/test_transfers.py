@@ -148,7 +148,7 @@ def test_shard_that_cannot_move_holds_up_no_other(monkeypatch, is_leaving):
     )
     replicas = cluster.net.peer("n1", join=[address_of("n0")]).shards.replicas
     if is_leaving:
-        cluster["n0"].rebalancer.leave(cluster.net.now, lambda _: None)
+        cluster["n0"].components.rebalancer.leave(cluster.net.now, lambda _: None)
         cluster.settle("n0")
     cluster.net.until(lambda: replicas.complete.bit_count() == SHARDS - 1, 10)
     assert not replicas.is_complete(stuck)

@@ -109,7 +109,7 @@ def test_backlog_of_a_busy_replica_levels_off():
     def merge(_, numbers):
         source.open("m", type(peer.map("m"))).update(dict.fromkeys(map(str, numbers), 1), ttl=0.1)
         peer.store.join(source.fragment_of(source.take_unsent()))
-        peer.stability.schedule_truncation(net.now)
+        peer.components.replication.stability.schedule_truncation(net.now)
 
     early, late = peak_backlogs(net, peer, merge, 10)
     assert late <= 1.25 * early
@@ -129,11 +129,11 @@ def test_stalled_disk_keeps_no_keys_that_have_come_and_gone():
     peer = net.peer("n0", recovered={})
     peer.set("s").add("saved before the stall")
     net.run(1)
-    peer.commits.is_disk_busy = True
+    peer.components.commits.is_disk_busy = True
     peak_backlogs(net, peer, add_and_remove, 14)
     assert len(peer.store.queues.unsaved) < 8 * STEP_WRITES
     peer.set("s").add("added during the stall")
-    peer.commits.is_disk_busy = False
+    peer.components.commits.is_disk_busy = False
     wake_once(net, peer)
     saved = load_store(net.disks["n0"])
     assert (saved.entries, saved.removals) == (peer.store.entries, peer.store.removals)

@@ -142,9 +142,9 @@ def test_acknowledgment_causes_no_commit(net):
 def test_limiter_counts_are_pushed_at_once_and_committed_within_a_second(net):
     writer, reader = net.peers.values()
     key, hour = bytes(KEY_BYTES), 3600 * 10**9
-    writer.rate_counters.add(key, hour, 1, 10)
+    writer.components.rate_counters.add(key, hour, 1, 10)
     net.run(0.01)
-    assert reader.rate_counters.counted(key, hour) == (1, 0)
+    assert reader.components.rate_counters.counted(key, hour) == (1, 0)
     assert committed(writer) != writer.context()
     net.run(0.85)
     assert committed(writer) == writer.context()

@@ -210,7 +210,7 @@ async def test_cancelled_undelete_leaves_no_sharded_entry_without_its_name(tmp_p
         node = cluster["n0"]
         await node.backup(tmp_path / "backup")
         assert (await node.erase("m")).complete
-        coordinator = internal_api.peer(node).shard_coordinator
+        coordinator = internal_api.peer(node).components.shard_coordinator
         before = coordinator._write_count
         await cancel_restore(
             node, tmp_path / "backup", lambda: coordinator._write_count > before, undelete=True
@@ -227,7 +227,7 @@ async def test_cancelled_overwrite_does_not_replace_a_later_sharded_write(tmp_pa
         node = cluster["n0"]
         await node.backup(tmp_path / "backup")
         await fill(cluster, dict.fromkeys(keys, "changed"))
-        coordinator = internal_api.peer(node).shard_coordinator
+        coordinator = internal_api.peer(node).components.shard_coordinator
         put = coordinator.put
 
         def cut_off_and_put(*args, **kwargs):

@@ -45,7 +45,7 @@ def test_backup_restores_sharded_maps_durably_into_another_cluster(tmp_path):
         assert 3500 < ends[b"k"] <= 3601
         assert nodes[0].counter("plain").value == 1
         assert map_names(nodes[0]) == ["m", "short"]
-        assert not on_peer(nodes[0], lambda peer: peer.rebalancer.placement.absent())
+        assert not on_peer(nodes[0], lambda peer: peer.components.rebalancer.placement.absent())
 
 
 def test_restore_forgets_a_member_of_the_backup_that_was_forced_to_leave(tmp_path):
@@ -58,7 +58,7 @@ def test_restore_forgets_a_member_of_the_backup_that_was_forced_to_leave(tmp_pat
     with cluster("x") as (x,):
         x.restore(tmp_path / "backup")
         assert x.sharded("m").get("k") == 1
-        assert not on_peer(x, lambda peer: peer.rebalancer.placement.absent())
+        assert not on_peer(x, lambda peer: peer.components.rebalancer.placement.absent())
 
 
 def test_shard_that_exceeds_a_transfer_is_backed_up_and_restored(tmp_path, monkeypatch):
@@ -94,8 +94,8 @@ def test_backup_keeps_a_source_that_sends_other_shards_first(tmp_path, monkeypat
 
 def test_later_writes_deletes_and_erasures_win_unless_undelete_is_set(tmp_path):
     def purge_tombstones(peer):
-        for number, replica in peer.rebalancer.replicas.by_shard.items():
-            peer.rebalancer.replicas.purge(number, [*replica.shard.tombstones])
+        for number, replica in peer.components.rebalancer.replicas.by_shard.items():
+            peer.components.rebalancer.replicas.purge(number, [*replica.shard.tombstones])
 
     with cluster("ab") as (a, b):
         fill((a, b), "m", {"changed": 1, "deleted": 1, "erased": 1, "same": 1})

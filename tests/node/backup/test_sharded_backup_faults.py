@@ -9,7 +9,7 @@ from tests.node.simulated_shards import ENTRIES, contents, fill, simulated
 
 
 def participants(node):
-    return internal_api.peer(node).rebalancer.placement.announcements.participants()
+    return internal_api.peer(node).components.rebalancer.placement.announcements.participants()
 
 
 @pytest.mark.parametrize("lose_disk", [False, True])

@@ -62,8 +62,8 @@ def test_backup_waits_for_readiness_until_its_timeout(path):
 
 def test_member_that_lacks_only_shards_is_not_ready_for_a_backup(path):
     def wait_for_shards(peer):
-        peer.rebalancer.readiness.is_ready = False
-        peer.rebalancer.readiness.update = lambda *_: None
+        peer.components.rebalancer.readiness.is_ready = False
+        peer.components.rebalancer.readiness.update = lambda *_: None
 
     with cluster("ab", copies=1) as nodes:
         fill(nodes, "m", ENTRIES)

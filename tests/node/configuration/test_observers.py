@@ -110,7 +110,7 @@ async def test_failed_observer_does_not_keep_erased_data_on_full_members(nodes, 
             cluster.partition(["n1"], [name for name in cluster.names if name != "n1"])
         await cluster.until(lambda: state_of("n1", node) == "failed", 60)
         assert not node.quorum.missing
-        assert not internal_api.peer(node).roster.failed()
+        assert not internal_api.peer(node).components.roster.failed()
         assert (await node.erase("users", "key")).waiting == (() if is_killed else ("n1",))
 
 

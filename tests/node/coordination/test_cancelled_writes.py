@@ -23,7 +23,7 @@ from tests.node.threaded_nodes import config
 async def abandon_retry(caller, timeout, operation):
     """Abandon a write during its retry, and return a function that delivers the retry."""
     runtime = caller._runtime
-    requests = runtime.peer.shard_coordinator._writer._requests
+    requests = runtime.peer.components.shard_coordinator._writer._requests
     attempts = []
 
     def reject_then_delay(name, request, parse, deadline, on_response, now):
@@ -112,7 +112,7 @@ async def test_delayed_retry_does_not_replace_the_next_write(timeout, operation,
         deliver()
         await trio.sleep(2)
         assert await entries.get("key") == next_value
-        assert not runtime.peer.shard_coordinator._writer._min_stamps
+        assert not runtime.peer.components.shard_coordinator._writer._min_stamps
 
 
 @simulated
@@ -124,7 +124,9 @@ async def test_memory_of_abandoned_writes_is_bounded(monkeypatch):
         for key in "abcde":
             with trio.move_on_after(0.01):
                 await cluster["n0"].sharded("m").put(key, 1)
-        assert len(cluster["n0"]._runtime.peer.shard_coordinator._writer._min_stamps) == 3
+        assert (
+            len(cluster["n0"]._runtime.peer.components.shard_coordinator._writer._min_stamps) == 3
+        )
 
 
 def test_cancelled_write_ends_before_the_next_write_begins(monkeypatch):

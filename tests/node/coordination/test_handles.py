@@ -51,7 +51,7 @@ async def test_rolled_back_batch_leaves_a_member_with_its_former_presence_entrie
             lobby.remove("cy")
         assert list(lobby) == ["ann"]
         # A member restores only its own entries after a long partition.
-        presences = node._runtime.peer.presences
+        presences = node._runtime.peer.components.presences
         await eventually(lambda: len(presences._map) == 1)
         assert [*presences._local_entries] == [*presences._map]
 
@@ -67,7 +67,7 @@ async def test_presence_entries_removed_in_a_batch_just_before_a_leave_are_delet
             for number in range(250):
                 lobby.remove(number)
         await b.leave()
-        await eventually(lambda: len(a._runtime.peer.presences._map) == 0)
+        await eventually(lambda: len(a._runtime.peer.components.presences._map) == 0)
 
 
 async def test_presence_changes_reach_another_member():
@@ -129,7 +129,7 @@ async def test_leadership_block_is_cancelled_when_another_member_leads():
                 assert b.leader("job").name == "a"
                 # Simulate a healed partition, after which a leader with a later term appears.
                 later = [2**62, "b", True]
-                b._runtime.peer.presences.add("\0leader job", "", later)
+                b._runtime.peer.components.presences.add("\0leader job", "", later)
                 await finished.wait()
 
 
@@ -238,7 +238,7 @@ def test_lost_leadership_restores_the_asyncio_cancellation_count():
 
     async def lose(node, ending):
         async with node.leadership("job"):
-            node._require_thread().call(node._runtime.peer.elections.leave)
+            node._require_thread().call(node._runtime.peer.components.elections.leave)
             await ending()
 
     async def swallows():

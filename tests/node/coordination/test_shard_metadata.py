@@ -32,7 +32,7 @@ async def read_all(node, keys=KEYS):
 
 
 def writer_ids(node):
-    replicas = internal_api.peer(node).rebalancer.replicas.by_shard.values()
+    replicas = internal_api.peer(node).components.rebalancer.replicas.by_shard.values()
     return {name for replica in replicas for name, _, _ in replica.shard.seen.spans()}
 
 
@@ -62,13 +62,13 @@ def test_restarts_of_a_lone_member_add_few_bytes_and_keep_every_dot(tmp_path):
                 await cluster.leave("n0")
                 disk.append(disk_bytes(cluster, "n0"))
                 await cluster.restart("n0")
-            expected = contexts(internal_api.peer(cluster["n0"]).rebalancer.replicas)
+            expected = contexts(internal_api.peer(cluster["n0"]).components.rebalancer.replicas)
             assert len(writer_ids(cluster["n0"])) == 6
             cluster.crash("n0")
             node = await cluster.restart("n0", lose_disk=True)
             await node.wait_ready(timeout=60)
             await node.restore(path)
-            assert contexts(internal_api.peer(node).rebalancer.replicas) == expected
+            assert contexts(internal_api.peer(node).components.rebalancer.replicas) == expected
         assert (backup[5] - backup[2]) / 3 < 120
         assert (disk[5] - disk[2]) / 3 < 200
 

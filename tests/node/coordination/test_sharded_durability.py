@@ -143,7 +143,7 @@ async def test_retained_replica_returns_no_removed_entry(monkeypatch):
         await cluster.leave("n1")
         await cluster["n0"].sharded("m").delete("key 0")
         assert "n1" in (await cluster["n0"].erase("m", key="key 1", timeout=3)).waiting
-        stored = internal_api.peer(cluster["n0"]).rebalancer.replicas.by_shard.values()
+        stored = internal_api.peer(cluster["n0"]).components.rebalancer.replicas.by_shard.values()
         await cluster.until(lambda: not any(each.shard.tombstones for each in stored), 60)
         await cluster.leave("n0")
         for name in ("n1", "n2"):

@@ -205,11 +205,11 @@ async def test_services_survive_a_restart_with_a_data_directory(tmp_path):
 async def test_command_planted_in_a_record_is_never_run(tmp_path):
     async with Node(config("a", data_dir=tmp_path)) as a:
         a.services.register("web", check={"ttl": "1h"})
-        record = a._runtime.peer.services.get("web")
+        record = a._runtime.peer.components.services.get("web")
         forged = record._replace(
             private_fields={"checks": [{"command": "id", "id": "service:web"}]}
         )
-        a._runtime.peer.services.put("web", forged)
+        a._runtime.peer.components.services.put("web", forged)
     async with Node(config("a", data_dir=tmp_path)) as a:
         assert a._runtime.checks.count == 0
         a.services.register("web", check={"command": "true"})

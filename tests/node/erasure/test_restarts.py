@@ -56,7 +56,7 @@ def stack():
 
 
 def until_others_running(node, count):
-    until(lambda: len(on_peer(node, lambda peer: peer.roster.running())) == count, 60)
+    until(lambda: len(on_peer(node, lambda peer: peer.components.roster.running())) == count, 60)
 
 
 @pytest.mark.parametrize("has_disk", [False, True])

@@ -183,5 +183,7 @@ async def test_name_of_a_map_returns_only_if_a_partitioned_member_has_written_to
         cluster.heal()
         await trio.sleep(60)
 
-        assert internal_api.peer(a).shard_names.matching("") == (["sessions"] if writes else [])
+        assert internal_api.peer(a).components.shard_names.matching("") == (
+            ["sessions"] if writes else []
+        )
         assert (await a.erase("other/", prefix=True, timeout=20)).complete

@@ -31,13 +31,17 @@ from tests.waiting import until
 def buffers_with(peer, text):
     """Return the byte strings with `text` that the sharding components of `peer` hold."""
     rpc = peer.components.rpc
-    roots = [peer.rebalancer.replicas.by_shard, peer.rebalancer.expiry.garbage, rpc._responses]
+    roots = [
+        peer.components.rebalancer.replicas.by_shard,
+        peer.components.rebalancer.expiry.garbage,
+        rpc._responses,
+    ]
     stack = [
         *roots,
-        peer.shard_coordinator.reader.own_writes,
-        peer.shard_coordinator._executor._kept_values,
+        peer.components.shard_coordinator.reader.own_writes,
+        peer.components.shard_coordinator._executor._kept_values,
     ]
-    stack.append(peer.shard_coordinator._executor.history)
+    stack.append(peer.components.shard_coordinator._executor.history)
     seen, found = {id(peer.store.clock), id(rpc._transport)}, []
     while stack:
         each = stack.pop()
@@ -92,10 +96,16 @@ def test_stray_replica_with_a_concurrent_write_is_erased():
         holders = nodes[0].sharded("people").holders("ann")
         (stray,) = (node for node in nodes if node.name not in holders)
         on_peer(
-            stray, lambda peer: peer.rebalancer.replicas.write(shard_of(key), key, "Main", 2**62)
+            stray,
+            lambda peer: peer.components.rebalancer.replicas.write(
+                shard_of(key), key, "Main", 2**62
+            ),
         )
         on_peer(
-            stray, lambda peer: peer.shard_coordinator._executor._kept_values.update(w=pack("Main"))
+            stray,
+            lambda peer: peer.components.shard_coordinator._executor._kept_values.update(
+                w=pack("Main")
+            ),
         )
         assert nodes[0].erase("people", "ann").complete
         assert not any(on_peer(node, lambda peer: buffers_with(peer, "Main")) for node in nodes)

@@ -41,7 +41,9 @@ def has_plaintext(directory, secret):
 
 
 def uses(node, secret):
-    return internal_api.peer(node).keys.ring.secrets == (cluster_key(secret, node.config.cluster),)
+    return internal_api.peer(node).components.keys.ring.secrets == (
+        cluster_key(secret, node.config.cluster),
+    )
 
 
 async def count_skipped(node, path):

@@ -222,7 +222,7 @@ def test_subdirectory_is_awaited_again_if_its_member_exits_early(settings, tmp_p
         assert third.take(3)
         node = stack.enter_context(BlockingNode(settings))
         with BlockingNode(settings) as command:
-            until(lambda: on_peer(node, lambda peer: len(peer.placement.running)) == 2)
+            until(lambda: on_peer(node, lambda peer: len(peer.components.placement.running)) == 2)
             leave_without_handoff(command)
         assert second.take(2)
         third.close()

@@ -102,7 +102,7 @@ async def test_busy_node_caps_slices_and_extends_its_turn(addresses, monkeypatch
     monkeypatch.setattr(turns.Turns, "_extend_turn", extend_and_record)
     monkeypatch.setattr(turns, "MIN_LONG_STEP_NS", 0)
     async with Node(Config(name="busy", bind=addresses, secret="s", profile="local")) as node:
-        assert node._runtime.peer.pacer.max_slices == turns.MAX_SLICES_PER_DRAIN
+        assert node._runtime.peer.components.pacer.max_slices == turns.MAX_SLICES_PER_DRAIN
         entries = node.map("m")
         with trio.fail_after(30):
             while not extended.is_set():
