@@ -56,8 +56,8 @@ def later(tmp_path: Path) -> Path:
     return tmp_path
 
 
-PREVIOUS_RELEASE = "d5f0271"
-"""The commit of release 0.4.0, which can still open the data directories of this release."""
+OLDEST_ROLLBACK_RELEASE = "d5f0271"
+"""The commit of release 0.4.0, the oldest that can open the data directories of this release."""
 
 LATEST_RELEASE = "0184d67"
 """The commit of release 0.9.0, the only other release whose protocol this one accepts."""

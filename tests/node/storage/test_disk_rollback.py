@@ -1,4 +1,4 @@
-"""This release and the previous one can take turns on a data directory, even after a SIGKILL."""
+"""This release and an earlier one can take turns on a data directory, even after a SIGKILL."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ import sys
 import pytest
 
 from tests.deploy.container import ROOT
-from tests.releases import PACKAGES, PREVIOUS_RELEASE, extract_release
+from tests.marks import few
+from tests.releases import LATEST_RELEASE, OLDEST_ROLLBACK_RELEASE, PACKAGES, extract_release
 
 PROGRAM = """
 import os, signal, sys
@@ -43,11 +44,12 @@ with BlockingNode(config) as node:
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])
-def test_upgrade_and_rollback_with_an_untruncated_log(tmp_path, is_encrypted):
-    previous, key_file = tmp_path / "previous", tmp_path / "key"
-    extract_release(PREVIOUS_RELEASE, PACKAGES, previous, None)
+@pytest.mark.parametrize("commit", few([LATEST_RELEASE, OLDEST_ROLLBACK_RELEASE]))
+def test_upgrade_and_rollback_with_an_untruncated_log(tmp_path, commit, is_encrypted):
+    earlier, key_file = tmp_path / "earlier", tmp_path / "key"
+    extract_release(commit, PACKAGES, earlier, None)
     key_file.write_text(os.urandom(32).hex())
-    for turn, release in enumerate([previous, ROOT, previous, ROOT, ROOT]):
+    for turn, release in enumerate([earlier, ROOT, earlier, ROOT, ROOT]):
         arguments = [tmp_path / "data", str(turn), key_file if is_encrypted else ""]
         command = [sys.executable, "-c", PROGRAM, *arguments]
         result = subprocess.run(command, cwd=release, capture_output=True, check=False, timeout=60)
