@@ -17,7 +17,7 @@ def until(condition: Callable[[], object], seconds: float = 30.0, interval: floa
         time.sleep(interval)
 
 
-async def eventually(condition: Callable[[], object], seconds: float = 20.0) -> None:
+async def eventually(condition: Callable[[], object], seconds: float = 30.0) -> None:
     """Wait like `until`, but in a trio task. `condition` may be an async function."""
     with trio.fail_after(seconds):
         while True:

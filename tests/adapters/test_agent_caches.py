@@ -21,7 +21,7 @@ SECRET = "shared by all workers"
 
 @pytest.fixture
 def cache(running):
-    with Client(running.http) as client:
+    with Client(running.http, timeout=30) as client:
         yield CoterieCache("shared", agent=running.http, secret=SECRET)
         client.exchange(msgpack.packb(["clear", 1, 1]), "v1", "caches", "cachelib shared")
 

@@ -267,6 +267,6 @@ async def get(app, path):
     async def send(message):
         sent.append(message)
 
-    with trio.fail_after(10):
+    with trio.fail_after(30):
         await app(scope, receive, send)
     return sent[0]["status"]

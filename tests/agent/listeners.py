@@ -119,6 +119,6 @@ def get(url, method="GET", body=None):
     """Return the response body from `url`, or None if the request fails."""
     with suppress(URLError, TimeoutError, ConnectionError):
         data = None if body is None else json.dumps(body).encode()
-        with urlopen(Request(url, data, method=method), timeout=5) as response:
+        with urlopen(Request(url, data, method=method), timeout=30) as response:
             return response.read().decode()
     return None

@@ -110,7 +110,7 @@ class Member:
         until(lambda: READY_LINE_PATTERN.search(self.log.read_text()))
         match = READY_LINE_PATTERN.search(self.log.read_text())
         assert match is not None
-        self.client = Client(match[2])
+        self.client = Client(match[2], timeout=30)
 
     def stop(self) -> None:
         if self.process is not None:

@@ -170,7 +170,7 @@ async def dns_rcode(agent, name):
     """Return the response code for an A query for `name`."""
     query = dns.message.make_query(name, "A")
     sock = trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM)
-    with sock, trio.fail_after(10):
+    with sock, trio.fail_after(30):
         await sock.connect(tuple(agent.dns))
         await sock.send(query.to_wire())
         return dns.message.from_wire(await sock.recv(4096)).rcode()

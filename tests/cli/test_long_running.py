@@ -76,11 +76,11 @@ def register(agent, capsys):
 
     def register_instance(name, *options):
         ids.add(name)
-        run_ok(capsys, "services", "register", "web", f"--id={name}", *options)
+        run_ok(capsys, "services", "register", "web", f"--id={name}", *options, "--timeout=30")
 
     yield register_instance
     for name in ids:
-        run("services", "deregister", "web", f"--id={name}")
+        run("services", "deregister", "web", f"--id={name}", "--timeout=30")
 
 
 def test_render_keeps_file_after_template_or_write_error(template, register, tmp_path, capsys):

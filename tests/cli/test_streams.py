@@ -19,7 +19,7 @@ WITH_TIME = r"[0-9]{4}-[0-9]{2}-[0-9]{2} [0-9]{2}:[0-9]{2}:[0-9]{2}\.[0-9]{3} ar
 @pytest.fixture
 def entry(agent, capsys):
     """Add a presence entry, so that the stream has an item to send immediately."""
-    run_ok(capsys, "presence", "add", "online", "ann", "--ttl", "1m")
+    run_ok(capsys, "presence", "add", "online", "ann", "--ttl", "1m", "--timeout=30")
 
 
 def first_line(*options, open_pipe=os.pipe):

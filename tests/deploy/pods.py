@@ -115,7 +115,7 @@ class Pods:
         }
 
     def client(self, index):
-        return Client(f"unix:{self.folder}/{self.service}-{index}.sock")
+        return Client(f"unix:{self.folder}/{self.service}-{index}.sock", timeout=30)
 
     def passes(self, index, probe):
         """Return whether a probe of the manifest succeeds from outside the pod."""

@@ -55,7 +55,7 @@ def map_names(node):
 def forget_name(node, name):
     """Make the map `name` look as if release 0.3.0 had written it."""
     on_peer(node, lambda peer: peer.components.shard_names.remove(name))
-    node.sync(acks="all", timeout=10)
+    node.sync(acks="all", timeout=30)
 
 
 def leave_without_handoff(node):

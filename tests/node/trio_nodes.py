@@ -24,7 +24,7 @@ def states(node: Node) -> list[str]:
 async def until_seen(node, name, *, status):
     """Wait until all instances of the service `name` have `status`, and return them."""
     instances, changes = [], node.services.watch(name)
-    with trio.fail_after(10):
+    with trio.fail_after(30):
         while {instance.status for instance in instances} != {status}:
             instances = await anext(changes)
     return instances

@@ -87,7 +87,7 @@ def use_adapters(node):
 
 @pytest.fixture
 def names(node, address):
-    with Client(f"http://{address}") as client:
+    with Client(f"http://{address}", timeout=30) as client:
         found = [name for path in ("names", "sharded") for name in client.get("v1", path)["names"]]
     assert len(found) > 10
     return [name for name in found if name not in ("notes", "limits resets")]

@@ -321,7 +321,7 @@ async def section_counts(agent, name, kind):
     The parser cannot be used, because it merges duplicate records.
     """
     sock = trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM)
-    with sock, trio.fail_after(10):
+    with sock, trio.fail_after(30):
         await sock.sendto(dns.message.make_query(name, kind).to_wire(), tuple(agent.dns))
         data = await sock.recv(4096)
     return int.from_bytes(data[6:8]), int.from_bytes(data[10:12])

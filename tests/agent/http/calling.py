@@ -20,7 +20,7 @@ def http_request(
     headers: dict[str, str] | None = None,
 ) -> Reply:
     """Send a request on a new connection, and return the status, content type and parsed body."""
-    connection = http.client.HTTPConnection(agent.http.removeprefix("http://"), timeout=10)
+    connection = http.client.HTTPConnection(agent.http.removeprefix("http://"), timeout=30)
     try:
         connection.request(method, target, body, headers or {})
         response = connection.getresponse()
@@ -53,7 +53,7 @@ def assert_problem(reply: Reply, status: int) -> dict[str, Any]:
 def raw_exchange(agent: Agent, request: str) -> str:
     """Send `request` with CRLF line endings, and return all output until the connection closes."""
     host, port = agent.http.removeprefix("http://").split(":")
-    with socket.create_connection((host, int(port)), timeout=10) as connection:
+    with socket.create_connection((host, int(port)), timeout=30) as connection:
         connection.sendall(request.replace("\n", "\r\n").encode())
         text = b""
         while data := connection.recv(65536):

@@ -24,7 +24,7 @@ def clean(agents):
     yield agents
     for agent in agents:
         for each in ok(agent, "GET", "/v1/services?own=true")["instances"]:
-            with Client(agent.http) as client:
+            with Client(agent.http, timeout=30) as client:
                 client.request("DELETE", "v1", "services", each["name"], each["id"])
 
 

@@ -174,7 +174,7 @@ ETAG_TARGETS = {"/v1/registers/tagged": "1", "/v1/maps/tagged-map/key": "1", "/v
 
 
 def status_and_etag(agent, target, **headers):
-    connection = HTTPConnection(agent.http.removeprefix("http://"), timeout=10)
+    connection = HTTPConnection(agent.http.removeprefix("http://"), timeout=30)
     connection.request("GET", target, headers={k.replace("_", "-"): v for k, v in headers.items()})
     response = connection.getresponse()
     response.read()

@@ -52,7 +52,7 @@ def reload(tmp_path: Path) -> Iterator[Callable[[str, str], Client]]:
             [*command, "--config", str(file)], cwd=tmp_path, stderr=stderr, start_new_session=True
         )
     until(lambda: "/readyz is 200" in log.read_text())
-    client = Client(log.read_text().partition("http=")[2].split()[0])
+    client = Client(log.read_text().partition("http=")[2].split()[0], timeout=30)
     client.request("PUT", "v1", "tags", body='{"mine": "1"}')
 
     def rewrite_and_reload(text: str, line: str) -> Client:

@@ -48,7 +48,7 @@ def site(*arguments):
 def foreign_backup(application, tmp_path):
     with BlockingNode(Config.local(application)) as lost:
         lost.map("cachelib").update(SESSIONS)
-        lost.sharded("django cache").put("page", b"pickled")
+        lost.sharded("django cache").put("page", b"pickled", timeout=30)
         lost.map("prices")["tea"] = 1
         lost.backup(tmp_path / "backup")
     clean_up(application)

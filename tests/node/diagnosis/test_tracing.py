@@ -78,7 +78,7 @@ def tracing_agent(port, *options):
         while not (ready := re.search("http=(.*)", line)):
             line = agent.stderr.readline()
             assert line, "the agent exited"
-        with Client(ready[1]) as client:
+        with Client(ready[1], timeout=30) as client:
             yield agent, client
         agent.terminate()
         agent.stderr.read()

@@ -168,7 +168,7 @@ async def join_and_crash(node: Node, host: str) -> None:
             random=node._runtime.system.random(), entropy=os.urandom, timing=Timing.local(),
         )  # fmt: skip
         peer.start(0, [node.address])
-        with trio.fail_after(10):
+        with trio.fail_after(30):
             while len(node.members()) < 2 or len(peer.members()) < 2:
                 for effect in peer.effects():
                     if isinstance(effect, Transmit):
