@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -127,3 +128,23 @@ def test_missing_module_of_an_installed_package_is_an_error(run_pytest, tmp_path
 
 def test_packages_of_an_extra_are_listed_without_their_versions():
     assert set(packages_of("sim")) == {"greenlet", "time-machine"}
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [{"PYTEST_XDIST_AUTO_NUM_WORKERS": "1"}, {"PYTEST_ADDOPTS": "-n 1"}],
+    ids=["variable", "option"],
+)
+@pytest.mark.needs("make")
+@pytest.mark.needs_packages("pytest-xdist")
+def test_make_test_starts_an_explicit_number_of_workers(variables):
+    """Run the command of `make test` on one quick test. The default is at least two workers."""
+    root = Path(__file__).parents[1]
+    environment = os.environ | {"MAKEFLAGS": ""} | variables
+    dry_run = ["make", "--dry-run", "test"]
+    recipe = subprocess.check_output(dry_run, cwd=root, env=environment, text=True)
+    (command,) = re.findall(r" (-m pytest .*) @tests/fast_tier.txt", recipe)
+    quick_test = "tests/test_architecture.py::test_allowed_code_passes"
+    arguments = [sys.executable, *shlex.split(command), quick_test]
+    output = subprocess.check_output(arguments, cwd=root, env=environment, text=True)
+    assert "created: 1/1 worker" in output
