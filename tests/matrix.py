@@ -1,6 +1,6 @@
 """Tests every supported Python version, and the lowest allowed version of each dependency.
 
-    python tests/matrix.py [--quick] [3.11 | 3.12 | 3.13 | 3.14 | lowest | newest ...]
+    python tests/matrix.py [--quick] [3.11 | 3.12 | 3.13 | 3.14 | 3.15 | lowest | newest ...]
 
 Each run gets its own environment in `build/matrix`. A Python version runs with the versions in
 `requirements.lock`, and `lowest` runs on the oldest Python with the lower bounds in
