@@ -80,6 +80,17 @@ def test_wheel_installs_one_top_level_name(site):
     assert not (site / "coterie/_compat/last_on_path/coterie.py").exists()
 
 
+def test_editable_install_adds_only_existing_directories_to_the_path(tmp_path):
+    """From Python 3.15 on, every process prints an error for each missing directory."""
+    build = "from hatchling.build import build_editable; import sys; build_editable(sys.argv[1])"
+    subprocess.run([sys.executable, "-c", build, tmp_path], cwd=ROOT, check=True)
+    (wheel,) = tmp_path.glob("*.whl")
+    shutil.unpack_archive(wheel, tmp_path, "zip")
+    lines = [line for path in tmp_path.glob("*.pth") for line in path.read_text().splitlines()]
+    assert lines
+    assert [line for line in lines if not (tmp_path / line).is_dir()] == []
+
+
 def test_first_readme_program_prints_the_output_shown(site, tmp_path):
     text = (ROOT / "README.md").read_text("utf-8")
     program, shown = re.search(

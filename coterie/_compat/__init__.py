@@ -8,4 +8,5 @@
 * `last_on_path/` serves the programs that import `node`, `crdt`, `gossip` or `sim` as top-level
   packages. `coterie.pth` puts that directory at the end of Python's path, so its stubs are found
   only if no other module has their name.
+* `site_packages/` has `coterie.pth`, which a wheel installs next to `coterie/`.
 """
