@@ -25,21 +25,29 @@ MAX_DIRECT_READ_LEAVES = 1000
 
 
 class ReadCopy(Kernel):
-    """The visible keys of `source` under `prefix`, with a stopped clock. It is only for reading."""
+    """The visible keys of `source` under `prefix`, with a stopped clock. It is only for reading.
 
-    def __init__(self, source: Kernel, prefix: bytes, *, has_counters: bool = True) -> None:
+    Pass `may_have_counters=False` only if no counter can be under `prefix`. The copy may then omit
+    the invisible leaves, without which the sum of a counter would be wrong.
+    """
+
+    def __init__(self, source: Kernel, prefix: bytes, *, may_have_counters: bool = True) -> None:
         now = source.clock.current_time()
         super().__init__(source.replica, HybridClock(lambda: now), source.schema)
         keys = source.key_index.list_range(prefix, after_prefix(prefix))
         # A counter also reads invisible leaves, which the index does not list. Copying a whole
         # table is about ten times as fast per key as selecting from it.
-        if has_counters or 10 * len(keys) > len(source.entries):
+        if may_have_counters or 10 * len(keys) > len(source.entries):
             self.entries = source.entries.copy()
         else:
             self.entries = {key: source.entries[key] for key in keys}
         # The indexes must not refer to the copy, or only the garbage collector could free it.
         self.expiries = ExpiryIndex({}, self.clock, lambda _: None)
-        self.key_index = KeyIndex(bool, lambda: keys, source._path_steps, self.expiries)
+        # `keys` has only visible keys, so `is_visible` can accept them all. No key in a store is
+        # empty, so `bool` does that, and without a call of a Python function for each key.
+        self.key_index = KeyIndex(
+            is_visible=bool, all_keys=lambda: keys, steps=source._path_steps, expiries=self.expiries
+        )
 
 
 def is_large(kernel: Kernel, prefix: bytes) -> bool:
@@ -61,6 +69,9 @@ def copy_if_large(value: T, key_prefix: bytes = b"", *, lists_names: bool = Fals
         names = sections(value._kernel.key_index, prefix)
         if next(islice(names, MAX_DIRECT_READ_LEAVES, None), None) is None:
             return None
-    copy = ReadCopy(value._kernel, prefix, has_counters=bool(value.INSIDE))
+    # `INSIDE` has the types that can be nested in a value. An `ORMap` can contain counters, whereas
+    # an `LWWMap` or an `ORSet` contains only plain data.
+    is_container = bool(value.INSIDE)
+    copy = ReadCopy(value._kernel, prefix, may_have_counters=is_container)
     view: T = TYPES[value.KIND].view_of(copy, value._prefix, value._root)
     return view

@@ -68,7 +68,7 @@ WAITS: dict[type, str] = {
 def recording_calls(history: History) -> Iterator[None]:
     """Record the calls to the nodes of `history` during the block."""
     # The subclasses of a `BlockingNode` are cached, so they must not capture the wrappers.
-    locked: dict[type, type] = {kind: locked_subclass(kind) for kind in TYPES.values()}
+    locked: dict[type, Any] = {kind: locked_subclass(kind) for kind in TYPES.values()}
     observers: list[tuple[dict[type, str], Method]] = [
         (READS, partial(_on_read, 0)),
         (KEY_READS, partial(_on_read, 1)),
@@ -87,8 +87,10 @@ def recording_calls(history: History) -> Iterator[None]:
             for owner, names in table.items():
                 for name in names.split():
                     wrap(owner, name, observer)
-                    if owner in locked and name in vars(locked[owner]):
-                        wrap(locked[owner], name, observer)
+                    # A thread-safe view overrides the method in its own class or in a mixin.
+                    for base in locked.get(owner, owner).__mro__:
+                        if base not in owner.__mro__ and name in vars(base):
+                            wrap(base, name, observer)
         yield
 
 
