@@ -129,25 +129,30 @@ def _can_hide_together(entry: Entry, deadlines: list[int]) -> bool:
 class ExpiryIndex:
     """Tracks the expiry times of all expiring writes in a kernel.
 
-    An expired write is hidden by the next read that uses the key index, or when a driver calls
-    `hide`. Reads of a single leaf check the clock directly (see `latest_value`).
+    A key with an expiring write passes through these states:
 
-    `deadlines` has the next time at which the index must hide writes of each key. Hiding thousands
-    of keys would stall a read, so a store leaves a large number of expired keys to the driver.
-    Until the driver has hidden them, these overdue keys stay in the key index, and reads skip them
-    by comparing their deadlines with the clock (see `prepare_read`).
+    1. Scheduled: `deadlines` has a future time for the key.
+    2. Overdue: that time has passed, but the key is still in the key index.
+    3. Hidden: the payload is `Expired`, and the key is in `hidden` instead of the key index.
 
-    Deadlines and expiry times are in `EXPIRY_UNIT_NS`. So is `now` in `prepare_read`,
-    `without_overdue` and `count_overdue`. In all other methods, `now` is in nanoseconds.
+    A read normally hides the writes of all overdue keys first. Hiding thousands of keys would stall
+    the read, so a store leaves a large number of them to the driver, which calls `hide` in slices.
+    Until then, reads skip the overdue keys (see `prepare_read`). Reads of a single leaf do not use
+    this index, and check the clock directly (see `latest_value`).
+
+    The kernel calls `schedule` before a local write with a TTL, so that an interrupt cannot leave
+    the write without a deadline. After the write it calls `on_write`, or `update` for many keys.
+
+    Deadlines, expiry times and `now` are in `EXPIRY_UNIT_NS`. `now_ns` is in nanoseconds.
     """
 
     __slots__ = (
         "_clock",
         "_entries",
-        "_irregular",
-        "_max_now",
+        "_max_now_ns",
         "_on_change",
         "_queue",
+        "_unskippable",
         "deadlines",
         "defers_hiding",
         "hidden",
@@ -169,15 +174,15 @@ class ExpiryIndex:
         """The items of `deadlines` in time order. A `KeyboardInterrupt` can leave a stale item."""
         self.defers_hiding = False
         """Whether keys may stay overdue. A store sets this, and calls `update` after each write."""
-        self._irregular: dict[bytes, None] = {}
-        """The keys that may still be visible after their deadline, so a read must not skip them.
+        self._unskippable: dict[bytes, None] = {}
+        """The keys that may have a visible write after their deadline, so a read cannot skip them.
 
-        Such a key has concurrent writes that cannot be hidden together, or `schedule` has set its
-        deadline for a write that has not been made yet.
+        For example, only one of two concurrent writes expires then. Or the deadline is that of a
+        write that `schedule` has announced, while the key still has an older write without a TTL.
         """
         self.hidden: dict[bytes, None] = {}
         """The keys with hidden writes. It may also contain keys that no longer have any."""
-        self._max_now = 0
+        self._max_now_ns = 0
         """The latest clock reading at which writes were hidden."""
 
     def schedule(self, key: bytes, expires_at: int) -> None:
@@ -187,13 +192,13 @@ class ExpiryIndex:
         """
         if key not in self.deadlines or expires_at < self.deadlines[key]:
             if self.defers_hiding:
-                self._irregular[key] = None
+                self._unskippable[key] = None
             self._reschedule(key, expires_at)
 
     def on_write(self, key: bytes, payload: Payload) -> None:
         """Update the schedule like `update`, after one new write has replaced the leaf at `key`."""
         self._reschedule(key, expiry_of(payload) if is_expiring(payload) else None)
-        self._irregular.pop(key, None)
+        self._unskippable.pop(key, None)
 
     def update(self, leaves: Mapping[bytes, Entry], removed_keys: Iterable[bytes]) -> None:
         """Update the schedule after `leaves` were written and `removed_keys` were removed."""
@@ -202,13 +207,14 @@ class ExpiryIndex:
         payloads = map(itemgetter(PAYLOAD), chain.from_iterable(leaves.values()))
         if not deadlines and EXPIRING_TYPES.isdisjoint(map(type, payloads)):
             return
-        now = 0
+        # Most changes have no expiring write, so read the clock only when one is found.
+        now_ns: int | None = None
         keys = self._schedule_new(leaves) if len(leaves) >= MIN_BULK_KEYS else leaves
         for key in chain(keys, removed_keys):
             for write in entries.get(key, ()):
                 if is_expiring(write[PAYLOAD]):
-                    now = now or self._clock.current_time()
-                    self._reschedule(key, self._classify(key, now, hide=False))
+                    now_ns = now_ns or self._clock.current_time()
+                    self._reschedule(key, self._set_visibility(key, now_ns, hide=False))
                     break
             else:
                 if key in deadlines:
@@ -238,20 +244,21 @@ class ExpiryIndex:
         """Hide the expired writes of up to `max_keys` keys."""
         if not (self.deadlines or self.hidden):
             return
-        now = self._read_clock()
+        now_ns = self._follow_clock()
         while self.deadlines and max_keys > 0:
-            first = self._first()
-            if first is None or first[0] * EXPIRY_UNIT_NS > now:
+            first = self._find_first()
+            if first is None or first[0] * EXPIRY_UNIT_NS > now_ns:
                 break
-            self._hide_key(first[1], now)
+            self._hide_key(first[1], now_ns)
             max_keys -= 1
 
-    def has_due(self, now: int) -> bool:
-        """Return whether `hide` would have work to do at the time `now`."""
-        return self._queue.has_more_due(0, now // EXPIRY_UNIT_NS)
+    def has_due(self, now_ns: int) -> bool:
+        """Return whether `hide` would have work to do at the time `now_ns`."""
+        # `has_more_due(count, now)` tells whether more than `count` keys are past their deadline.
+        return self._queue.has_more_due(0, now_ns // EXPIRY_UNIT_NS)
 
-    def _hide_key(self, key: bytes, now: int) -> None:
-        next_expiry = self._classify(key, now, hide=True)
+    def _hide_key(self, key: bytes, now_ns: int) -> None:
+        next_expiry = self._set_visibility(key, now_ns, hide=True)
         self._on_change(key)
         # Reschedule last, so that an interrupted call is repeated.
         self._reschedule(key, next_expiry)
@@ -267,22 +274,23 @@ class ExpiryIndex:
         """
         if not (self.deadlines or self.hidden):
             return 0
-        now_ns = self._read_clock()
+        now_ns = self._follow_clock()
         now = now_ns // EXPIRY_UNIT_NS
-        # `has_more_due(count, now)` tells whether more than `count` keys are past their deadline.
         if not self._queue.has_more_due(0, now):
             return 0
         if not (self.defers_hiding and self._queue.has_more_due(MAX_KEYS_HIDDEN_BY_READ, now)):
             self.hide()
             return 0
         # The reader cannot judge these keys by their deadlines, so hide their writes now.
-        for key in [key for key in self._irregular if low <= key and (not high or key < high)]:
+        for key in [key for key in self._unskippable if low <= key and (not high or key < high)]:
             if self.deadlines.get(key, NO_LIMIT) <= now:
                 self._hide_key(key, now_ns)
         return now
 
     def without_overdue(self, keys: Iterable[bytes], now: int) -> Iterator[bytes]:
-        """Return the `keys` that are not overdue at `now`. The loop runs in C."""
+        """Return the `keys` that are not overdue at `now`."""
+        # This is `(key for key in keys if now < self.deadlines.get(key, NO_LIMIT))`, but the loop
+        # runs in C. A read of ten keys may have to skip a hundred thousand overdue keys.
         candidates, lookups = tee(keys)
         deadlines = map(self.deadlines.get, lookups, repeat(NO_LIMIT))
         return compress(candidates, map(now.__lt__, deadlines))
@@ -294,33 +302,34 @@ class ExpiryIndex:
     def hide_prefix(self, prefix: bytes) -> None:
         """Hide all expired writes of the keys under `prefix`."""
         if self.deadlines:
-            now = self._read_clock()
-            for key in self._queue.due_keys(prefix, now // EXPIRY_UNIT_NS):
-                self._hide_key(key, now)
+            now_ns = self._follow_clock()
+            for key in self._queue.due_keys(prefix, now_ns // EXPIRY_UNIT_NS):
+                self._hide_key(key, now_ns)
 
-    def _read_clock(self) -> int:
-        """Return the time. If it has moved backward, reveal the writes that are not expired now."""
-        now = self._clock.current_time()
-        if now < self._max_now - MIN_CLOCK_REWIND_NS:
-            self._reveal(now)
-            self._max_now = now
-        self._max_now = max(self._max_now, now)
-        return now
+    def _follow_clock(self) -> int:
+        """Reveal the hidden writes again if the clock has moved backward, and return the time."""
+        now_ns = self._clock.current_time()
+        if now_ns < self._max_now_ns - MIN_CLOCK_REWIND_NS:
+            self._reveal(now_ns)
+            self._max_now_ns = now_ns
+        self._max_now_ns = max(self._max_now_ns, now_ns)
+        return now_ns
 
-    def _reveal(self, now: int) -> None:
-        """Reveal the hidden writes that have not expired as of `now`."""
+    def _reveal(self, now_ns: int) -> None:
+        """Reveal the hidden writes that have not expired as of `now_ns`."""
         for key in list(self.hidden):
-            next_expiry = self._classify(key, now, hide=True)
+            # With `hide`, the same pass also hides the key's other writes that have expired.
+            next_expiry = self._set_visibility(key, now_ns, hide=True)
             if next_expiry is not None:
                 self._on_change(key)
             self._reschedule(key, next_expiry)
             if all(type(write[PAYLOAD]) is not Expired for write in self._entries.get(key, ())):
                 self.hidden.pop(key, None)
 
-    def _classify(self, key: bytes, now: int, *, hide: bool) -> int | None:
+    def _set_visibility(self, key: bytes, now_ns: int, *, hide: bool) -> int | None:
         """Mark each expiring write of `key` as hidden or visible, and return the key's deadline.
 
-        A hidden write that has not expired at `now` becomes visible again. Such a write may come
+        A hidden write that has not expired at `now_ns` becomes visible again. Such a write may come
         from a merge with a replica whose clock is ahead. A visible write that has expired is hidden
         only if `hide` is true, so otherwise the deadline may be in the past.
 
@@ -333,7 +342,7 @@ class ExpiryIndex:
         for index, (stamp, replica, counter, payload) in enumerate(entry):
             if is_expiring(payload):
                 expires_at, _ = payload
-                has_expired = expires_at * EXPIRY_UNIT_NS <= now
+                has_expired = expires_at * EXPIRY_UNIT_NS <= now_ns
                 payload_type = (
                     Expired if has_expired and (hide or type(payload) is Expired) else tuple
                 )
@@ -351,10 +360,10 @@ class ExpiryIndex:
             # Reads skip an overdue key entirely, which is right only if all its writes have
             # expired. If possible, the deadline is therefore the expiry time of the last write.
             if not _can_hide_together(entry, deadlines):
-                self._irregular[key] = None
+                self._unskippable[key] = None
                 return min(deadlines, default=None)
             deadlines = [max(deadlines)]
-        self._irregular.pop(key, None)
+        self._unskippable.pop(key, None)
         return min(deadlines, default=None)
 
     def _reschedule(self, key: bytes, expires_at: int | None) -> None:
@@ -362,7 +371,7 @@ class ExpiryIndex:
         previous = self.deadlines.get(key)
         if expires_at is None:
             self.deadlines.pop(key, None)
-            self._irregular.pop(key, None)
+            self._unskippable.pop(key, None)
         elif expires_at != previous:
             self._queue.add(expires_at, key)
             self.deadlines[key] = expires_at
@@ -379,8 +388,8 @@ class ExpiryIndex:
         for key in [key for key in self.hidden if key not in self._entries]:
             del self.hidden[key]
 
-    def _first(self) -> tuple[int, bytes] | None:
-        """Return the earliest deadline with its key."""
+    def _find_first(self) -> tuple[int, bytes] | None:
+        """Discard the stale items at the front of the queue, and return the first valid item."""
         while first := self._queue.first():
             expires_at, key = first
             if self.deadlines.get(key) == expires_at:
@@ -391,5 +400,5 @@ class ExpiryIndex:
     @property
     def next_expiry_ns(self) -> int | None:
         """The earliest expiry time in nanoseconds since 1970, or None if nothing is scheduled."""
-        first = self._first()
+        first = self._find_first()
         return None if first is None else first[0] * EXPIRY_UNIT_NS

@@ -22,6 +22,8 @@ from .context import CausalContext
 Range = tuple[bytes, bytes | None]
 """A half-open key range, `[low, high)`. A `high` of None means unbounded."""
 
+ALL_KEYS: Range = (b"", None)
+
 
 class RangeContext(CausalContext):
     """The peer's context for a key range that was adopted unchanged.
@@ -70,7 +72,7 @@ class RangeSyncProgress(NamedTuple):
     @property
     def is_complete(self) -> bool:
         """Whether the completed ranges span the whole key space."""
-        return self.done == ((b"", None),)
+        return self.done == (ALL_KEYS,)
 
     def gaps(self) -> Iterator[Range]:
         """Yield the remaining ranges, in order."""

@@ -129,7 +129,7 @@ class CompactedLog:
         keys: dict[Dot, bytes] = {}
         for part in parts:
             kernel.clock.observe(stamps(part))
-            self._range_merger.check_late_writes(part)
+            self._range_merger.defer_removal_of_late_writes(part)
             for key, entry, key_context in part.leaves():
                 # Recording no dots marks the key as changed without adding to the log.
                 if draft.join_leaf(key, entry, key_context, known):

@@ -405,7 +405,7 @@ def test_stale_baseline_hash_from_release_0_2_is_ignored() -> None:
         assert load_store(others | mark, "b").digest() == store.digest()
 
 
-@pytest.mark.parametrize("step", ["_log_records", "discard"])
+@pytest.mark.parametrize("step", ["_save_log", "discard"])
 def test_save_after_an_interrupted_save_includes_the_new_baseline(step, monkeypatch) -> None:
     def interrupt():
         raise KeyboardInterrupt

@@ -99,7 +99,7 @@ def effects(store_class, steps):
             yield repr(error)
         yield vars(store.queues)
         yield store.entries, store.context, store.log, store.version
-        yield expiries.deadlines, expiries.hidden, expiries._irregular, expiries._queue._chunks
+        yield expiries.deadlines, expiries.hidden, expiries._unskippable, expiries._queue._chunks
         yield replicas.calls
         # A read hides the expired writes, so some writes must follow an expiry without a read.
         if is_read:

@@ -17,7 +17,7 @@ DATA = frozenset(
     """
     Absences._unread ArchivedParts._unscanned_keys ArchivedParts._visible_parts BatchIndex._by_key
     CausalContext._early CompactedLog.stable_keys ContextPruner._to_prune DataHash.uncommitted
-    EntryExpiry._retained EntryExpiry._unconfirmed ErasedParts._obsolete ExpiryIndex._irregular
+    EntryExpiry._retained EntryExpiry._unconfirmed ErasedParts._obsolete ExpiryIndex._unskippable
     ExpiryIndex.deadlines ExpiryIndex.hidden ExpiryQueue._chunks ExpiryRaces._expired
     ExpiryRaces._queried KeyIndex._index_slot KeyIndex.changed_keys LaneWriter.archive_sizes
     LaneWriter.archived_lanes LaneWriter.tombstones LaneWriter.unchecked_parts LaneWriter.writer_ids
