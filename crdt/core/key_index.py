@@ -1,22 +1,26 @@
-"""A lazily maintained sorted index of the visible keys.
+"""A sorted index of the visible keys, which is brought up to date only when it is read.
 
 Keeping a key sorted costs several times as much as a write, and only range queries and counts need
-the order. A write therefore just marks its key as changed. The next range query or count inserts
-the changed keys, and the very first such read sorts all keys. With many keys this takes seconds, so
-`advance` can do the work incrementally ahead of the read.
+the order. A write therefore just marks its key as changed. The marked keys form the backlog, which
+the next read sorts into the index. The very first read sorts all keys. With many keys this takes
+seconds, so `advance` can do the work in slices ahead of the read.
 
-An expired key normally leaves the index before the next read. If many keys expire at once, they
-stay in the index until the node has hidden them, and reads filter them out.
+Two results are maintained together with the sorted keys, from the first time that they are needed:
 
-The key of a nested value starts with the names that lead to it (`paths.py`). A tree of these names
-lets an `ORMap` count its entries without visiting their keys.
+* The name tree lets an `ORMap` count its entries without visiting their keys. It works because the
+  key of a nested value starts with the names that lead to the value (see `paths.py`).
+* An `Aggregate` caches a result for the keys under one prefix, such as the sum of a counter.
+
+When the TTL of a key ends, `ExpiryIndex` hides the key, which then leaves the index like a removed
+key. A read normally has that done first. If too many keys expire at once, the read leaves them to
+the node, and filters them out of its result. Such keys, expired but not yet hidden, are overdue.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
+from dataclasses import dataclass, field
 from itertools import chain, islice, repeat, starmap
 from typing import Any, Protocol, TypeVar
 
@@ -31,23 +35,26 @@ REBUILD_RATIO = 4
 """If more than 1 in this many keys has changed, a rebuild is cheaper than an update."""
 
 SORT_SLICE_KEYS = 500
-"""Number of keys that `advance` inserts per call, or leaves to a read. Takes a few milliseconds."""
+"""Number of keys that `advance` sorts per call, or leaves to a read. Takes a few milliseconds."""
 
 HIDE_TO_SCAN_RATIO = 32
 """Hiding one expired key takes about as long as scanning this many keys."""
 
 WALK_PAGE_KEYS = 256
-"""Number of keys that `walk` fetches per page."""
+"""Number of keys that `walk` fetches per page, and that `count` may check one by one."""
+
+HALF_OPEN = (True, False)
+"""Makes `SortedList.irange` include its lower bound, and exclude its upper bound."""
 
 
+@dataclass(slots=True, eq=False)
 class NameNode:
-    """A node in the tree of names: the number of keys below it, and its children by type."""
+    """One name in the name tree."""
 
-    __slots__ = ("children", "keys")
-
-    def __init__(self) -> None:
-        self.keys = 0
-        self.children: dict[bytes, NameTree] = {}
+    key_count: int = 0
+    """The number of visible keys whose path includes this name."""
+    children: dict[bytes, NameTree] = field(default_factory=dict)
+    """The names one level down, by the type of the value that contains them."""
 
 
 NameTree = dict[bytes, NameNode]
@@ -66,49 +73,49 @@ class Aggregate(Protocol):
 A = TypeVar("A", bound=Aggregate)
 
 
+@dataclass(slots=True, eq=False)
 class Index:
-    """The sorted keys, with their pending changes and the data derived from them."""
+    """The sorted keys, their backlog, and the results that are derived from the sorted keys."""
 
-    __slots__ = (
-        "aggregates",
-        "backlog",
-        "changed_keys",
-        "checkouts",
-        "keys",
-        "names",
-        "partial_names",
-        "prefix_lengths",
-    )
+    keys: SortedList[bytes] = field(default_factory=SortedList)
+    checkouts: int = 0
+    """Increases before each update. A reader compares it to detect the updates of other readers."""
 
-    def __init__(self) -> None:
-        self.keys: SortedList[bytes] = SortedList()
-        self.names: NameTree | None = None
-        """The tree of names, built on first use."""
-        self.partial_names: tuple[NameTree, bytes] | None = None
-        """The tree that `advance_names` is building, and the key before which it is complete."""
-        self.backlog: list[bytes] | None = None
-        """The keys that still need to be processed. None means all keys."""
-        self.changed_keys: dict[bytes, None] = {}
-        """The keys that have changed since the index was last checked out."""
-        self.checkouts = 0
-        """How many times a reader has checked the index out to modify it."""
-        self.aggregates: dict[bytes, Any] = {}
-        """The aggregates by prefix. They are updated together with the keys."""
-        self.prefix_lengths: frozenset[int] = frozenset()
-        """The lengths of the prefixes in `aggregates`, to find the aggregates of a key."""
+    # The backlog has two parts, so that a write never changes what a reader iterates over.
+    changed_keys: dict[bytes, None] = field(default_factory=dict)
+    """The part of the backlog to which writes add their keys."""
+    taken_keys: list[bytes] = field(default_factory=list)
+    """The part of the backlog that a reader has taken, but has not sorted yet."""
+
+    name_tree: NameTree | None = None
+    """The complete name tree, once it has been built."""
+    partial_name_tree: tuple[NameTree, bytes] | None = None
+    """The tree that `advance_names` is building, and the key at which to continue."""
+    aggregates: dict[bytes, Any] = field(default_factory=dict)
+    """The aggregates by prefix."""
+    prefix_lengths: frozenset[int] = frozenset()
+    """The lengths of the prefixes in `aggregates`, to find the aggregates of a key."""
 
 
 class KeyIndex:
     """The visible keys, sorted on demand.
 
-    **Concurrent readers.** Another thread or a signal handler may read while a reader is sorting. A
-    reader therefore checks the index out, by popping it from a list, before modifying it. A reader
-    that finds the list empty builds a new index, which receives all changes from then on. It is
-    thus harmless if an index is never returned.
+    A read updates the index, but may hold no lock. Between any two of its statements, an exception
+    may end the read, or another thread or a signal handler may read too. No reader may find a
+    half-updated `Index`. A reader therefore removes the index from `_index_slot` before it sorts,
+    and puts the index back afterwards. An `Index` is in one of three states:
+
+        available     It is in the slot, and is correct except for the keys in its backlog.
+        checked out   A reader has removed it from the slot, and is updating it.
+        superseded    Another reader has found the slot empty, and has started a new index. Writes
+                      now mark their keys in the new index, so the old index must not be reused.
+
+    An index that is never put back thus costs a new sort, but cannot cause a wrong result.
 
     Args:
         is_visible: Returns whether a key is visible.
-        all_keys: Returns all keys, visible or not.
+        all_keys: Returns all keys, visible or not. A read calls it before modifying anything, so it
+            may raise in order to reject a reader, such as a reader in the wrong thread.
         steps: Splits a key that is a path. For each step it yields three offsets: the start of the
             name, the end of the name, and the end of the step.
         expiries: Knows the keys that have expired, which reads must omit.
@@ -128,130 +135,182 @@ class KeyIndex:
         self._steps = steps
         self._expiries = expiries
         self._index_slot: list[Index] = []
-        """Holds the index, and is empty while a reader has the index checked out."""
+        """Holds the available index, or nothing.
+
+        The slot is a list because `pop` is atomic, so two readers cannot check out the same index.
+        `for index in self._index_slot` means "if an index is available". Unlike a test followed by
+        `[0]`, the loop cannot fail when another reader empties the slot in between.
+        """
         self.changed_keys: dict[bytes, None] | None = None
-        """Collects the changed keys. None until the first read."""
+        """The `changed_keys` of the newest index, or None until the first read. An index that has a
+        different dict is superseded. The fast paths of writes add their keys to this dict directly.
+        """
+
+    # Recording changes.
 
     def mark_changed(self, *keys: bytes) -> None:
-        """Record that `keys` may have become visible or invisible."""
+        """Record that `keys` may have become visible or invisible.
+
+        Call this after changing the keys. Otherwise a read in between would use up the marks while
+        the keys are still unchanged, and the index would miss the change.
+        """
         if self.changed_keys is not None:
             self.changed_keys.update(dict.fromkeys(keys))
 
     def change(
         self, table: dict[bytes, V], new: Mapping[bytes, V], removed_keys: Collection[bytes]
     ) -> None:
-        """Write `new` to `table`, delete `removed_keys`, and mark all these keys as changed."""
-        changed = self.changed_keys
-        marks = [] if changed is None else [(changed, dict.fromkeys((*new, *removed_keys)))]
-        updates = starmap(dict.update, [*marks, (table, new)])
-        # Do everything in a single C call, during which no signal handler can run. A handler that
-        # reads then sees either the whole change or none of it.
-        deque(chain(updates, map(table.pop, removed_keys, repeat(None))), maxlen=0)
-        if changed is not self.changed_keys:
-            # A reader started a new index in the meantime, possibly before the table was updated.
+        """Write `new` to `table`, delete `removed_keys`, and mark all these keys, in one step.
+
+        A signal handler that reads must see the whole change or none of it. Handlers can run
+        between the statements of a loop, but not during a single call into C. This method therefore
+        prepares lazy iterators of dict operations, and lets one C call run them all.
+        """
+        marks = self.changed_keys
+        mark_keys = [] if marks is None else [(marks, dict.fromkeys((*new, *removed_keys)))]
+        lazy_updates = starmap(dict.update, [*mark_keys, (table, new)])
+        lazy_deletions = map(table.pop, removed_keys, repeat(None))
+        # A deque of length 0 exhausts the iterators, and discards their results.
+        deque(chain(lazy_updates, lazy_deletions), maxlen=0)
+        if marks is not self.changed_keys:
+            # A reader started a new index in the meantime, possibly from the unchanged table.
             self.mark_changed(*new, *removed_keys)
 
     def invalidate(self) -> None:
         """Drop the index because any key may have changed. The next read rebuilds it."""
         self._index_slot = []
 
-    def count_stale(self) -> int:
-        """Count the changes that an existing index has not processed yet."""
-        return sum([len(each.backlog or ()) + len(each.changed_keys) for each in self._index_slot])
+    # Listing keys. A `high` of None means that the range has no upper bound.
 
-    def build(self) -> None:
-        """Sort many keys in one step, which costs a fifth as much as the slices of `advance`."""
-        if len(self._all_keys()) > SORT_SLICE_KEYS:
-            self._current()
+    def range(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
+        """Iterate over the keys in `[low, high)`, in order."""
+        overdue_at = self._hide_expired(low, high)
+        keys = self.range_with_overdue(low, high)
+        return keys if overdue_at is None else self._expiries.without_overdue(keys, overdue_at)
 
-    def has_backlog(self, total: int) -> bool:
-        """Return whether `advance` has work, given `total` keys. This needs no lock."""
-        pending = total
+    def range_with_overdue(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
+        """Iterate over the keys in `[low, high)`, including the overdue keys."""
+        keys = self._current().keys
+        if not low and high is None:
+            # Copy the keys, because a signal handler may modify the index during the iteration.
+            return iter(list(keys))
+        return keys.irange(low, high, HALF_OPEN)
+
+    def list_range(self, low: bytes, high: bytes | None) -> list[bytes]:
+        """List the keys in `[low, high)`. Start over if another reader updates the index."""
+        while True:
+            overdue_at = self._hide_expired(low, high)
+            index = self._current()
+            checkouts = index.checkouts
+            try:
+                keys = list(index.keys.irange(low, high, HALF_OPEN))
+            except IndexError:
+                # The other reader has removed keys during the iteration.
+                continue
+            if index.checkouts == checkouts:
+                if overdue_at is None:
+                    return keys
+                return list(self._expiries.without_overdue(keys, overdue_at))
+
+    def walk(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
+        """Yield the keys in `[low, high)` page by page, tolerating writes between pages.
+
+        Keys that change during the iteration may or may not be included.
+        """
+        while page := list(islice(self.range(low, high), WALK_PAGE_KEYS)):
+            yield from page
+            # No key sorts between a key and the same key followed by a zero byte.
+            low = page[-1] + b"\0"
+
+    def descending(self, prefix: bytes) -> Iterator[bytes]:
+        """Iterate over the keys that start with `prefix`, in reverse order."""
+        high = after_prefix(prefix)
+        overdue_at = self._hide_expired(prefix, high)
+        keys = self._current().keys.irange(prefix, high, HALF_OPEN, reverse=True)
+        return keys if overdue_at is None else self._expiries.without_overdue(keys, overdue_at)
+
+    def first(self, low: bytes, prefix: bytes = b"") -> bytes | None:
+        """Return the first key at or after `low` if it starts with `prefix`, and None otherwise."""
+        key = next(self.range(low, after_prefix(prefix)), None)
+        return key if key is not None and key.startswith(prefix) else None
+
+    def any_key(self, prefix: bytes) -> bytes | None:
+        """Return a key that starts with `prefix`, or None if `count(prefix)` is 0.
+
+        The key itself may be overdue, because skipping overdue keys takes linear time.
+        """
+        high = after_prefix(prefix)
+        if self._hide_expired(prefix, high) is not None and self.count(prefix) == 0:
+            return None
+        return next(self.range_with_overdue(prefix, high), None)
+
+    def guess_first(self, low: bytes) -> bytes | None:
+        """Return the first sorted key at or after `low`, if any, ignoring the backlog."""
         for index in self._index_slot:
-            pending = len(index.backlog or ()) + len(index.changed_keys)
-        return pending > SORT_SLICE_KEYS
+            return next(index.keys.irange(low), None)
+        return None
 
-    def advance(self) -> bool:
-        """Insert `SORT_SLICE_KEYS` keys if more than that are pending. Return whether it did."""
-        all_keys = self._all_keys()
-        if not self.has_backlog(len(all_keys)):
-            return False
-        index = self._check_out(SORT_SLICE_KEYS)
-        if index.backlog is None:
-            index.backlog = list(all_keys)
-        self._update_keys(index, index.backlog[-SORT_SLICE_KEYS:])
-        del index.backlog[-SORT_SLICE_KEYS:]
-        self._index_slot = [index]
-        return True
+    def bounds(self, size: int, max_ranges: int) -> list[bytes]:
+        """Return short boundaries that split the keys into ranges of about `size` keys.
 
-    @property
-    def has_name_tree(self) -> bool:
-        """Whether `names` has its tree. This is safe to read without a lock."""
-        for index in self._index_slot:
-            return index.names is not None
-        return False
+        The ranges are enlarged if there would otherwise be more than `max_ranges` of them.
+        """
+        keys = self._current().keys
+        size = max(size, (len(keys) + max_ranges - 1) // max_ranges)
+        return [
+            shortest_separator(keys[position - 1], keys[position])
+            for position in range(size, len(keys), size)
+        ]
 
-    def advance_names(self) -> bool:
-        """Build a slice of the tree that `names` needs. Return whether work remains."""
-        if self.advance():
-            return True
-        index = self._current()
-        names, start = index.partial_names or ({}, b"")
-        # An interrupt must not leave a half-counted slice behind.
-        index.partial_names = None
-        if index.names is None:
-            keys = list(islice(index.keys.irange(start), SORT_SLICE_KEYS))
-            for key in keys:
-                self._tally(names, key, 1)
-            if len(keys) < SORT_SLICE_KEYS:
-                index.names = names
-            else:
-                index.partial_names = names, keys[-1] + b"\0"
-        return index.names is None
+    # Counting and aggregating keys.
 
     def count(self, prefix: bytes = b"") -> int:
         """Count the keys that start with `prefix`, in logarithmic time."""
-        stop = after_prefix(prefix)
-        overdue_at = self._prepare_read(prefix, stop)
+        high = after_prefix(prefix)
+        overdue_at = self._hide_expired(prefix, high)
         keys = self._current().keys
-        end = len(keys) if stop is None else keys.bisect_left(stop)
+        end = len(keys) if high is None else keys.bisect_left(high)
         start = keys.bisect_left(prefix) if prefix else 0
-        if not overdue_at:
-            return int(end - start)
+        if overdue_at is None:
+            return end - start
         if end - start <= WALK_PAGE_KEYS:
             return len(list(self._expiries.without_overdue(keys.islice(start, end), overdue_at)))
-        return max(0, int(end - start) - self._expiries.count_overdue(prefix, overdue_at))
+        return max(0, end - start - self._expiries.count_overdue(prefix, overdue_at))
 
     def count_with_overdue(self) -> int:
-        """Count all keys, including those that have expired but are not hidden yet."""
+        """Count all keys, including the overdue keys."""
         return len(self._current().keys)
 
-    def names(self, prefix: bytes) -> int:
-        """Count the names directly under `prefix`, using an incrementally maintained tree."""
-        stop = after_prefix(prefix)
-        if overdue_at := self._prepare_read(prefix, stop):
-            # The tree includes the overdue keys, so either bypass the tree or hide these keys.
+    def count_names(self, prefix: bytes) -> int:
+        """Count the names directly under `prefix`. The first call builds the name tree."""
+        high = after_prefix(prefix)
+        overdue_at = self._hide_expired(prefix, high)
+        if overdue_at is not None:
+            # The tree would count the names of overdue keys. Either scan the other keys without the
+            # tree, or hide the overdue keys now, whichever is cheaper.
             visible = self.count(prefix)
             if visible < HIDE_TO_SCAN_RATIO * self._expiries.count_overdue(prefix, overdue_at):
-                return count_components(self.range(prefix, stop), len(prefix)) if visible else 0
+                return count_components(self.range(prefix, high), len(prefix)) if visible else 0
             self._expiries.hide_prefix(prefix)
         index = self._current()
-        names = index.names
-        if names is None:
-            names = {}
+        tree = index.name_tree
+        if tree is None:
+            tree = {}
             for key in index.keys:
-                self._tally(names, key, 1)
-            index.names = names
+                self._count_in_tree(tree, key, 1)
+            # Store the tree last, so that an interrupt cannot leave an incomplete tree behind.
+            index.name_tree = tree
+        # Descend to the subtree of `prefix`.
         for start, name_end, end in self._steps(prefix):
-            name = names.get(prefix[start:name_end])
-            names = {} if name is None else name.children.get(prefix[name_end:end], {})
-        return len(names)
+            node = tree.get(prefix[start:name_end])
+            tree = {} if node is None else node.children.get(prefix[name_end:end], {})
+        return len(tree)
 
     def aggregate(self, prefix: bytes, make: Callable[[], A], max_keys: int) -> A | list[bytes]:
-        """Return the aggregate of the keys under `prefix`, or up to `max_keys` keys themselves.
+        """Return the aggregate of the keys under `prefix`, which the first call builds with `make`.
 
-        The first call builds the aggregate with `make`. The cost of later calls is proportional to
-        the number of changes.
+        The cost of later calls is proportional to the number of changes. An aggregate is not worth
+        its memory for `max_keys` keys or fewer. The result is then the list of these keys.
         """
         index = self._current()
         aggregate: A | None = index.aggregates.get(prefix)
@@ -264,157 +323,169 @@ class KeyIndex:
         aggregate = make()
         for key in keys:
             aggregate.update(key)
+        # Add the length first. Without it, `_sort_in` would not find the aggregate to update it.
         index.prefix_lengths |= {len(prefix)}
         try:
             index.aggregates[prefix] = aggregate
         finally:
-            # If another reader consumed changes in the meantime, the aggregate may be stale.
+            # If another reader has sorted in a change since `keys` was listed, the aggregate has
+            # missed that change for good. A check before the assignment would leave a gap for such
+            # a reader, so check afterwards, even if an interrupt follows the assignment.
             if index.checkouts != checkouts:
                 index.aggregates.pop(prefix, None)
         return aggregate
 
-    def range(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
-        """Iterate over the keys in `[low, high)`, in order. A `high` of None means unbounded."""
-        overdue_at = self._prepare_read(low, high)
-        keys = self.range_with_overdue(low, high)
-        return self._expiries.without_overdue(keys, overdue_at) if overdue_at else keys
+    # Working ahead of a read, so that the read is short.
 
-    def range_with_overdue(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
-        """Iterate like `range`, but include the expired keys that are not hidden yet."""
-        keys = self._current().keys
-        if not low and high is None:
-            # Copy the keys, because a signal handler may modify the index during the iteration.
-            return iter(list(keys))
-        found: Iterator[bytes] = keys.irange(low, high, (True, False))
-        return found
+    def count_backlog(self) -> int:
+        """Count the keys in the backlog of the available index. Return 0 if there is no index."""
+        return sum([len(index.taken_keys) + len(index.changed_keys) for index in self._index_slot])
 
-    def list_range(self, low: bytes, high: bytes | None) -> list[bytes]:
-        """List the keys in `[low, high)`. Retries if a signal handler modifies the index."""
-        while True:
-            overdue_at = self._prepare_read(low, high)
-            index = self._current()
-            checkouts = index.checkouts
-            try:
-                keys = list(index.keys.irange(low, high, (True, False)))
-            except IndexError:
-                # Keys were removed during the iteration.
-                continue
-            if index.checkouts == checkouts:
-                return (
-                    list(self._expiries.without_overdue(keys, overdue_at)) if overdue_at else keys
-                )
-
-    def walk(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
-        """Yield the keys in `[low, high)` page by page, tolerating writes between pages.
-
-        Keys that change during the iteration may or may not be included.
-        """
-        while page := list(islice(self.range(low, high), WALK_PAGE_KEYS)):
-            yield from page
-            low = page[-1] + b"\0"
-
-    def descending(self, prefix: bytes) -> Iterator[bytes]:
-        """Iterate over the keys that start with `prefix`, in reverse order."""
-        stop = after_prefix(prefix)
-        overdue_at = self._prepare_read(prefix, stop)
-        keys = self._current().keys.irange(prefix, stop, (True, False), reverse=True)
-        return self._expiries.without_overdue(keys, overdue_at) if overdue_at else iter(keys)
-
-    def first(self, low: bytes, prefix: bytes = b"") -> bytes | None:
-        """Return the first key at or after `low` if it starts with `prefix`, and None otherwise."""
-        key = next(self.range(low, after_prefix(prefix)), None)
-        return key if key is not None and key.startswith(prefix) else None
-
-    def any_key(self, prefix: bytes) -> bytes | None:
-        """Return a key that starts with `prefix`, or None if `count(prefix)` is 0.
-
-        The key itself may be overdue, because skipping overdue keys takes linear time.
-        """
-        stop = after_prefix(prefix)
-        if self._prepare_read(prefix, stop) and not self.count(prefix):
-            return None
-        return next(self.range_with_overdue(prefix, stop), None)
-
-    def guess_first(self, low: bytes) -> bytes:
-        """Return the first key at or after `low` without updating the index, or b"" if none."""
+    def has_backlog(self, total: int) -> bool:
+        """Return whether `advance` has work, given `total` keys. This needs no lock."""
         for index in self._index_slot:
-            return next(index.keys.irange(low), b"")
-        return b""
+            return len(index.taken_keys) + len(index.changed_keys) > SORT_SLICE_KEYS
+        return total > SORT_SLICE_KEYS
 
-    def bounds(self, size: int, max_ranges: int) -> list[bytes]:
-        """Return short boundaries that split the keys into ranges of about `size` keys.
+    def build(self) -> None:
+        """Sort many keys in one step, which costs a fifth as much as the slices of `advance`."""
+        if len(self._all_keys()) > SORT_SLICE_KEYS:
+            self._current()
 
-        The ranges are enlarged if there would otherwise be more than `max_ranges` of them.
+    def advance(self) -> bool:
+        """Sort a slice of the backlog, and return whether to call again.
+
+        The last slice is left to the read, so a call that returns False has done nothing.
         """
-        keys = self._current().keys
-        size = max(size, -(-len(keys) // max_ranges))
-        return [
-            shortest_separator(keys[position - 1], keys[position])
-            for position in range(size, len(keys), size)
-        ]
+        all_keys = self._all_keys()
+        if not self.has_backlog(len(all_keys)):
+            return False
+        index = self._check_out(SORT_SLICE_KEYS)
+        if index is None:
+            index = self._start_index()
+            index.taken_keys = list(all_keys)
+        self._sort_in(index, index.taken_keys[-SORT_SLICE_KEYS:])
+        del index.taken_keys[-SORT_SLICE_KEYS:]
+        self._index_slot = [index]
+        return True
 
-    def _prepare_read(self, low: bytes, high: bytes | None) -> int:
-        """Return the time by which a read must filter out overdue keys, or 0 if there are none."""
+    @property
+    def has_name_tree(self) -> bool:
+        """Whether the name tree is complete. This is safe to read without a lock."""
+        for index in self._index_slot:
+            return index.name_tree is not None
+        return False
+
+    def advance_names(self) -> bool:
+        """Build a slice of the name tree, and return whether to call again."""
+        if self.advance():
+            return True
+        index = self._current()
+        tree, start = index.partial_name_tree or ({}, b"")
+        # Detach the tree while it changes. After an interrupt, the next call would otherwise count
+        # the first keys of this slice twice.
+        index.partial_name_tree = None
+        if index.name_tree is None:
+            keys = list(islice(index.keys.irange(start), SORT_SLICE_KEYS))
+            for key in keys:
+                self._count_in_tree(tree, key, 1)
+            if len(keys) < SORT_SLICE_KEYS:
+                index.name_tree = tree
+            else:
+                index.partial_name_tree = tree, keys[-1] + b"\0"
+        return index.name_tree is None
+
+    # Updating the index for a read.
+
+    def _hide_expired(self, low: bytes, high: bytes | None) -> int | None:
+        """Hide the expired keys for a read of `[low, high)`, unless there are too many of them.
+
+        Hiding marks keys as changed, so a read must call this method before `_current`.
+
+        Returns:
+            None if no key is overdue. Otherwise the time at which the read must judge the keys.
+        """
         if not (self._expiries.deadlines or self._expiries.hidden):
-            return 0
-        # This call rejects a reader in the wrong thread, before the reader modifies anything.
+            return None
+        # Hiding modifies the tables, so first let `all_keys` reject a reader in the wrong thread.
         self._all_keys()
-        return self._expiries.prepare_read(low, high)
+        return self._expiries.prepare_read(low, high) or None
 
     def _current(self) -> Index:
-        """Bring the index up to date and return it."""
+        """Sort the entire backlog, and return the index."""
         all_keys = self._all_keys()
-        for index in self._index_slot:
-            if (
-                index.changed_keys is self.changed_keys
-                and not index.changed_keys
-                and not index.backlog
-            ):
-                return index
+        for available in self._index_slot:
+            is_superseded = available.changed_keys is not self.changed_keys
+            if not (is_superseded or available.changed_keys or available.taken_keys):
+                return available
+
         index = self._check_out()
-        if index.backlog is None or len(index.backlog) * REBUILD_RATIO > len(all_keys):
-            index.names = None
-            index.partial_names = None
-            index.aggregates = {}
-            index.prefix_lengths = frozenset()
-            index.keys = SortedList(filter(self._is_visible, list(all_keys)))
+        if index is None or len(index.taken_keys) * REBUILD_RATIO > len(all_keys):
+            index = index or self._start_index()
+            self._rebuild(index, all_keys)
         else:
-            self._update_keys(index, index.backlog)
-        index.backlog = []
-        if index.changed_keys is self.changed_keys:
-            self._index_slot = [index]
-        elif self._index_slot:
-            # A signal handler wrote and read in the meantime, which created a newer index.
-            return self._current()
+            self._sort_in(index, index.taken_keys)
+        index.taken_keys = []
+
+        if index.changed_keys is not self.changed_keys:
+            # Another reader, such as a signal handler, has superseded `index`. Prefer the new index
+            # if it is available. Otherwise `index` serves this one read, and is then dropped.
+            return self._current() if self._index_slot else index
+        self._index_slot = [index]
         return index
 
-    def _check_out(self, max_backlog: int = NO_LIMIT) -> Index:
-        """Check out the index and move changed keys to its `backlog`, or start a new index."""
-        with suppress(IndexError):
+    def _check_out(self, max_taken: int = NO_LIMIT) -> Index | None:
+        """Remove the index from the slot, and fill its `taken_keys` up to `max_taken` keys.
+
+        Return None if the slot is empty, or if the index in it has been superseded.
+        """
+        try:
             index = self._index_slot.pop()
-            if index.backlog is not None and index.changed_keys is self.changed_keys:
-                index.checkouts += 1
-                while index.changed_keys and len(index.backlog) < max_backlog:
-                    index.backlog.append(index.changed_keys.popitem()[0])
-                return index
+        except IndexError:
+            return None
+        if index.changed_keys is not self.changed_keys:
+            return None
+        index.checkouts += 1
+        # Move the keys one at a time. Copying and clearing would lose a key marked in between.
+        while index.changed_keys and len(index.taken_keys) < max_taken:
+            index.taken_keys.append(index.changed_keys.popitem()[0])
+        return index
+
+    def _start_index(self) -> Index:
+        """Return an empty index that is checked out, and that supersedes all earlier indexes.
+
+        The caller must list the keys after this call. A concurrent write is then either in that
+        list, or marked in the new index.
+        """
         index = Index()
         self.changed_keys = index.changed_keys
         return index
 
-    def _update_keys(self, index: Index, changed: Iterable[bytes]) -> None:
-        keys = index.keys
-        for key in changed:
-            is_indexed = key in keys
+    def _rebuild(self, index: Index, all_keys: Collection[bytes]) -> None:
+        """Sort `all_keys` from scratch, and drop the results derived from the previous keys."""
+        index.name_tree = None
+        index.partial_name_tree = None
+        index.aggregates = {}
+        index.prefix_lengths = frozenset()
+        # Copy the keys first, because a signal handler may write while `_is_visible` runs.
+        index.keys = SortedList(filter(self._is_visible, list(all_keys)))
+
+    def _sort_in(self, index: Index, changed_keys: Iterable[bytes]) -> None:
+        """Update the sorted keys, the name tree and the aggregates for `changed_keys`."""
+        for key in changed_keys:
+            is_indexed = key in index.keys
             is_visible = self._is_visible(key)
             if is_indexed is not is_visible:
-                update = keys.add if is_visible else keys.remove
+                update = index.keys.add if is_visible else index.keys.remove
                 update(key)
-                if index.names is not None:
-                    self._tally(index.names, key, 1 if is_visible else -1)
-                elif index.partial_names is not None:
-                    names, end = index.partial_names
-                    if key < end:
-                        self._tally(names, key, 1 if is_visible else -1)
+                if index.name_tree is not None:
+                    self._count_in_tree(index.name_tree, key, 1 if is_visible else -1)
+                elif index.partial_name_tree is not None:
+                    tree, next_key = index.partial_name_tree
+                    # `advance_names` will count the keys from `next_key` on.
+                    if key < next_key:
+                        self._count_in_tree(tree, key, 1 if is_visible else -1)
+            # An aggregate depends on payloads, so it changes even if the key stays visible.
             for length in index.prefix_lengths:
                 aggregate = index.aggregates.get(key[:length])
                 if aggregate is not None:
@@ -422,14 +493,14 @@ class KeyIndex:
                     if not aggregate:
                         index.aggregates.pop(key[:length], None)
 
-    def _tally(self, names: NameTree, key: bytes, change: int) -> None:
+    def _count_in_tree(self, tree: NameTree, key: bytes, change: int) -> None:
         """Add `change` to the key count of every name along the path `key`."""
         for start, name_end, end in self._steps(key):
-            component = key[start:name_end]
-            name = names.setdefault(component, NameNode())
-            name.keys += change
-            if not name.keys:
+            name = key[start:name_end]
+            node = tree.setdefault(name, NameNode())
+            node.key_count += change
+            if node.key_count == 0:
                 # This also drops all names below this name.
-                del names[component]
+                del tree[name]
                 return
-            names = name.children.setdefault(key[name_end:end], {})
+            tree = node.children.setdefault(key[name_end:end], {})

@@ -156,7 +156,7 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
     def __len__(self) -> int:
         if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
-        return self._kernel.key_index.names(self._prefix)
+        return self._kernel.key_index.count_names(self._prefix)
 
     def __iter__(self) -> Iterator[StoredKey]:
         """Iterate over a snapshot of the keys, in order."""

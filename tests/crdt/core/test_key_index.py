@@ -106,7 +106,7 @@ class Model:
                 key[:end] for key in self.visible_keys() for start, end, _ in slashes(key)
                 if key[:start] == prefix
             }  # fmt: skip
-            assert self.key_index.names(prefix) == len(expected)
+            assert self.key_index.count_names(prefix) == len(expected)
 
     def range(self, low: bytes, high: bytes | None) -> None:
         expected = [

@@ -25,7 +25,7 @@ STEP_NS = SECOND // 2
 def backlog(peer):
     store = peer.store
     tables = store.entries, store.removals, store.hashes.changed
-    return max(log_length(peer), store.key_index.count_stale(), *map(len, tables))
+    return max(log_length(peer), store.key_index.count_backlog(), *map(len, tables))
 
 
 def wake_once(net, peer):

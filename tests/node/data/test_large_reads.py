@@ -106,7 +106,7 @@ def test_read_sorts_new_keys_in_slices(node, monkeypatch, read, is_loading):
     current = key_index.KeyIndex._current
 
     def record_backlog(index):
-        backlogs.append(index.count_stale())
+        backlogs.append(index.count_backlog())
         return current(index)
 
     entries = node.map("map")
