@@ -22,7 +22,7 @@ CustodyOf = Callable[[str], Custody]
 """Returns the custody of a row. After any change, a new function replaces the previous function."""
 
 
-class Estates:
+class Balances:
     """The balances of one counter's rows, grouped by their custody."""
 
     __slots__ = ("custody_of", "rights", "rows", "totals")
@@ -48,12 +48,12 @@ class Estates:
                 if not balances[row]:
                     del balances[row]
 
-    def regrouped(self, custody_of: CustodyOf) -> Estates:
+    def regrouped(self, custody_of: CustodyOf) -> Balances:
         """Return the same balances, grouped by `custody_of`."""
-        estates = Estates(custody_of)
+        regrouped = Balances(custody_of)
         for balances in self.rows.values():
-            estates.add(balances.items())
-        return estates
+            regrouped.add(balances.items())
+        return regrouped
 
     def held_by(self, holder: str) -> Iterable[tuple[str, int]]:
         """Yield the rows of `holder` with their balances, and the lent rows last."""

@@ -115,7 +115,6 @@ class ArchivedParts:
     # Archiving.
 
     def _start_archiving(self, now: int) -> None:
-        self._work.add("lanes")
         self._archive_lanes(self._unowned_lanes(), now)
 
     def _archive_lanes(self, lanes: list[str], now: int) -> None:

@@ -77,9 +77,8 @@ class ErasedParts:
         # The queue is None until the first scan. From then on, the store adds every written key.
         unchecked = store.queues.unchecked_keys
         # A scan of all keys begins only once the previous scan is about to end.
-        if unchecked is None or (
-            self._has_new_records and len(unchecked) <= MAX_CHECKED_KEYS_PER_SLICE
-        ):
+        is_scan_ending = len(unchecked or ()) <= MAX_CHECKED_KEYS_PER_SLICE
+        if unchecked is None or (self._has_new_records and is_scan_ending):
             unchecked = store.queues.enable_unchecked_keys(store.entries)
             self._has_new_records = False
             self._obsolete = []

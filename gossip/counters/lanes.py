@@ -50,6 +50,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 from itertools import islice
 from typing import NamedTuple
@@ -72,6 +73,7 @@ from coterie.gossip.wire.rpc_kinds import RpcKind
 
 YES = b"\x01"
 NO = b""
+"""The bodies of the two responses to a request. A caller gets None if no response arrives."""
 
 LANE_TIMEOUT_NS = SECOND // 2
 """Maximum time by which waiting for a lane delays readiness or application startup."""
@@ -89,13 +91,29 @@ MAX_TOMBSTONES_PER_SLICE = 500
 """Maximum number of tombstones to remove in one slice."""
 
 
+class Phase(Enum):
+    """How far a process has come in its start. The phase only moves forward."""
+
+    SYNCING = auto()
+    """It lacks the cluster's data, and so neither sends nor serves requests for lanes."""
+    ACQUIRING = auto()
+    """It looks for a spare or parked lane. Readiness waits, for up to `LANE_TIMEOUT_NS`."""
+    RUNNING = auto()
+    """Readiness no longer waits. A process that still needs a lane asks only for parked lanes."""
+
+
 class LaneRecord(NamedTuple):
-    """The replicated record of a lane."""
+    """The replicated record of a lane. Its first two fields give the state of the lane:
+
+    | State            | `owner`              | `acceptors`                         |
+    | ---------------- | -------------------- | ----------------------------------- |
+    | Handed off       | The recipient        | Empty                               |
+    | Parked           | Empty                | The directories that must confirm   |
+    | Taken over       | The taking replica   | The same, even after they confirmed |
+    """
 
     owner: str
-    """The replica that received or is taking over the lane. Empty while the lane is parked."""
     acceptors: tuple[str, ...]
-    """The directories that must confirm a takeover. Empty after a handoff."""
     is_spare: bool
     """Whether the owner inherited the lane without requesting it, and so may give it away."""
     writer_id: Value = None
@@ -138,7 +156,6 @@ class Lanes:
         has_data_of: Callable[[str], bool],
     ) -> None:
         self._membership = shared.membership
-        self._timing = shared.timing
         self._timers = shared.timers.scope(Lanes)
         self._work = shared.work
         self._shared = shared
@@ -149,7 +166,7 @@ class Lanes:
         self._flush = flush
         self._when_saved = when_saved
         rpc.handlers[RpcKind.LANE_REQUEST] = self._on_lane_request
-        rpc.handlers[RpcKind.LANE_CONFIRMATION] = self._on_confirm_request
+        rpc.handlers[RpcKind.LANE_CONFIRMATION] = self._on_confirmation_request
         self.writer = store.enable_lanes()
         """The state that is shared with the store, which reads it for every increment."""
         self._erased_parts = ErasedParts(shared, store, maps, self.writer)
@@ -162,23 +179,25 @@ class Lanes:
         self._owned: dict[str, None] = {}
         """The recorded lanes that this process owns, besides `_default_lane`."""
         self._unchecked: dict[str, None] = {}
-        """Lanes whose records have changed, or name this process while it is still catching up."""
+        """Lanes whose records have changed, or name this process while it lacks increments."""
         self._takeovers: dict[str, PendingTakeover] = {}
         self._requests: deque[LaneRequest] = deque()
-        self._is_caught_up = False
-        """Whether this process has the cluster's data, which it needs to take over lanes."""
+        """The requests of other members for a lane, oldest first."""
+        self._phase = Phase.SYNCING
 
-        # A starting process wants a lane, asks one member at a time (`_is_requesting`), and then
-        # waits for the granted lane's record (the timer "granted"). Readiness waits meanwhile.
+        # This process's own search for a lane, which can outlast `Phase.ACQUIRING`.
         self._wants_lane = True
         """False once this process has received a lane that it asked for, or is leaving."""
         self._asked: set[str] = set()
-        """The replicas of the members that were asked for a lane. None is asked twice."""
+        """The replicas of the members that were asked for a lane. No member is asked twice."""
         self._is_requesting = False
-        """Whether a request for a lane is in flight."""
-        self.is_acquiring = False
-        """Whether readiness is waiting for a lane."""
+        """Whether a request is in flight. The lane can arrive before the response does."""
         self._delay = TakeoverDelay(shared, has_data_of)
+
+    @property
+    def is_acquiring(self) -> bool:
+        """Whether readiness is waiting for a lane."""
+        return self._phase is Phase.ACQUIRING
 
     @property
     def is_awaiting_cluster(self) -> bool:
@@ -198,113 +217,18 @@ class Lanes:
     @property
     def is_busy(self) -> bool:
         """Whether a lane is being transferred to this process."""
-        # A member has agreed to a request, but this process does not use the granted lane yet.
-        is_granted = "granted" in self._timers and self.writer.lane == self._default_lane
-        return bool(self._is_requesting or is_granted or self._takeovers or self._unchecked)
+        # A member has granted a lane, but the lane's record has not taken effect here yet.
+        awaits_record = "await record" in self._timers and self.writer.lane == self._default_lane
+        return bool(self._is_requesting or awaits_record or self._takeovers or self._unchecked)
 
     @property
     def _needs_lane(self) -> bool:
         """Whether this process wants a lane, and has not inherited one in the meantime."""
         return self._wants_lane and self.writer.lane == self._default_lane
 
-    # Ownership.
-
-    def _on_record(self, lane: str | bytes) -> None:
-        if not isinstance(lane, str):
-            return
-        values = [value for _, value in self._map.versions(lane)]
-        if len(values) == 1 and (record := _parse(values[0])):
-            self._records[lane] = record
-        else:
-            self._records.pop(lane, None)
-        self._unchecked[lane] = None
-        self._work.add("lanes")
-
-    def _has_seen_increments(self, lane: str) -> bool:
-        """Return whether this process has everything that the previous owner of `lane` had seen."""
-        return self._map.is_caught_up(lane)
-
-    def _check_ownership(self) -> None:
-        """Take or give up the lanes in `_unchecked`, according to their records."""
-        for lane in list(self._unchecked):
-            record = self._records.get(lane)
-            takeover = self._takeovers.get(lane)
-            if record is None or record.owner != self._store.replica:
-                # The lane is parked, belongs to another process, or has competing records.
-                self._takeovers.pop(lane, None)
-                self._disown(lane)
-            elif lane in self._owned:
-                pass
-            elif record.acceptors and (takeover is None or takeover.unconfirmed):
-                # This process is taking over a parked lane, but not all acceptors have confirmed
-                # (rule 6). The next confirmation marks the lane as unchecked again.
-                self._disown(lane)
-            elif self._has_seen_increments(lane):
-                self._take(lane, record)
-            else:
-                # This process is still catching up (rule 3). Keep the lane in `_unchecked`, and
-                # request another call of `run_pending`.
-                self._work.add("lanes")
-                continue
-            del self._unchecked[lane]
-        writer = self.writer
-        # Switch to an inherited lane, unless this process has already written in its own.
-        is_default_unused = writer.last_used_lane != self._default_lane
-        if self._owned and writer.lane == self._default_lane and is_default_unused:
-            writer.lane = next(iter(self._owned))
-
-    def _take(self, lane: str, record: LaneRecord) -> None:
-        self._owned[lane] = None
-        if writer_id := parse_writer_id(record.writer_id):
-            self.writer.writer_ids.setdefault(lane, writer_id)
-        self._takeovers.pop(lane, None)
-        if self._wants_lane and not record.is_spare:
-            # This process has requested or taken over the lane. It switches even if it has already
-            # incremented in its default lane, which is then abandoned.
-            self.writer.lane = lane
-            self._wants_lane = False
-            self._move_private_parts()
-
-    def _move_private_parts(self) -> None:
-        """Move the increments that were made during a `TakeoverDelay` into the current lane."""
-        keys = self.writer.private_parts
-        self.writer.private_parts = None
-        if not keys or not self._maps.is_open:
-            return
-        with self._store.unlimited():
-            self._store.remove_tombstones(keys)
-            for key in keys:
-                prefix = value_prefix(key)
-                kind = PNCounter.KIND, len(prefix)
-                PNCounter.view_of(self._store, prefix, kind)._move_part(key)
-
-    def _disown(self, lane: str) -> None:
-        self._owned.pop(lane, None)
-        if self.writer.lane == lane:
-            self.writer.lane = self._default_lane
-
-    def _write(self, lane: str, record: LaneRecord) -> None:
-        optional = [record.writer_id] if record.writer_id else []
-        self._map.put_essential(
-            lane, [record.owner, list(record.acceptors), record.is_spare, *optional]
-        )
-        self._records[lane] = record
-
-    def _hand_off(self, lane: str, record: LaneRecord) -> None:
-        """Write the record that transfers or parks a lane, and stop using the lane."""
-        # Later increments need a new default lane.
-        if lane == self._default_lane:
-            self._created_count += 1
-            self._default_lane = f"{self._store.replica}{self._created_count}"
-        self._disown(lane)
-        writer_id = self.writer.writer_ids.pop(lane, None)
-        if writer_id is not None and not record.acceptors:
-            record = record._replace(writer_id=writer_id.encode())
-        self._write(lane, record)
-
     def run_pending(self, now: int) -> None:
         """Act on changed records, serve requests, and collect tombstones."""
-        self._check_ownership()
+        self._update_ownership()
         if not self._maps.is_open:
             # The store accepts no writes. Either it is frozen for a leave, or the application is
             # suspended inside a batch. In the second case, retry later.
@@ -328,71 +252,111 @@ class Lanes:
             if self._records[lane].writer_id:
                 self._write(lane, self._records[lane]._replace(writer_id=None))
 
-    def _unowned_lanes(self) -> list[str]:
-        """Return the lanes that have stable tombstones, and appear to have no running owner."""
-        members = (self._membership.me, *self._membership.others())
-        running = tuple(replica_name(member.extensions) for member in members)
+    def on_member_changed(self) -> None:
+        # Another member may receive the parts. If a part then moved, it could count twice.
+        if self.writer.private_parts is not None and len(self._membership.claims()) > 1:
+            self.writer.private_parts = None
+        # A parked lane may have become available, because its last acceptor has returned.
+        if self._wants_lane and self._records:
+            self._work.add("lanes")
 
-        def has_owner(lane: str) -> bool:
-            if lane in self._records:
-                # A recipient never catches up if a crash has destroyed updates that it waits for.
-                return self._records[lane].owner in running and lane not in self._unchecked
-            # A lane without a record belongs to its creator, after which it is named.
-            return lane.startswith(running) and not self._map.versions(lane)
+    # Ownership (rules 1 to 3).
 
-        # The lane "" stands for the parts of releases that had no lanes.
-        return [lane for lane in self.writer.tombstones if lane and not has_owner(lane)]
+    def _on_record(self, lane: str | bytes) -> None:
+        if not isinstance(lane, str):
+            return
+        values = [value for _, value in self._map.versions(lane)]
+        if len(values) == 1 and (record := _parse(values[0])):
+            self._records[lane] = record
+        else:
+            self._records.pop(lane, None)
+        self._unchecked[lane] = None
+        self._work.add("lanes")
 
-    def _collect_tombstones(self, now: int) -> None:
-        """Remove the tombstones in the lanes that this process owns (rule 4).
+    def _has_seen_increments(self, lane: str) -> bool:
+        """Return whether this process has everything that the previous owner of `lane` had seen."""
+        return self._map.is_caught_up(lane)
 
-        `writer.tombstones` has only stable tombstones.
-        """
-        tombstones = self.writer.tombstones
-        for lane in (self._default_lane, *self._owned):
-            if lane not in tombstones:
-                continue
-            keys = list(
-                islice(tombstones[lane], MAX_TOMBSTONES_PER_SLICE * self._shared.pacer.slices)
-            )
-            self._store.remove_tombstones(keys)
-            for key in keys:
-                del tombstones[lane][key]
-            if tombstones[lane]:
-                self._timers.set("retry", now + MILLISECOND, self.run_pending)
+    def _update_ownership(self) -> None:
+        """Take or give up the lanes in `_unchecked`, and choose the lane for the next increment."""
+        for lane in list(self._unchecked):
+            record = self._records.get(lane)
+            takeover = self._takeovers.get(lane)
+            if record is None or record.owner != self._store.replica:
+                # The lane is parked, belongs to another process, or has competing records.
+                self._takeovers.pop(lane, None)
+                self._disown(lane)
+            elif lane in self._owned:
+                pass
+            elif record.acceptors and (takeover is None or takeover.unconfirmed):
+                # This process is taking over a parked lane, but not all acceptors have confirmed
+                # (rule 6). The next confirmation marks the lane as unchecked again.
+                self._disown(lane)
+            elif self._has_seen_increments(lane):
+                self._take(lane, record)
             else:
-                del tombstones[lane]
+                # Some increments may be missing (rule 3). Keep the lane in `_unchecked`, and
+                # request another call of `run_pending`.
+                self._work.add("lanes")
+                continue
+            del self._unchecked[lane]
+        writer = self.writer
+        # Switch to an inherited lane, unless this process has already written in its default lane.
+        # Its counters would then have a part in each of the two lanes.
+        is_default_unused = writer.last_used_lane != self._default_lane
+        if self._owned and writer.lane == self._default_lane and is_default_unused:
+            writer.lane = next(iter(self._owned))
+
+    def _take(self, lane: str, record: LaneRecord) -> None:
+        self._owned[lane] = None
+        if writer_id := parse_writer_id(record.writer_id):
+            self.writer.writer_ids.setdefault(lane, writer_id)
+        self._takeovers.pop(lane, None)
+        if self._wants_lane and not record.is_spare:
+            # This process has requested or taken over the lane. It switches even if it has already
+            # incremented in its default lane, which is then abandoned.
+            self.writer.lane = lane
+            self._wants_lane = False
+            self._move_private_parts()
+
+    def _disown(self, lane: str) -> None:
+        self._owned.pop(lane, None)
+        if self.writer.lane == lane:
+            self.writer.lane = self._default_lane
+
+    def _write(self, lane: str, record: LaneRecord) -> None:
+        optional = [record.writer_id] if record.writer_id else []
+        value = [record.owner, list(record.acceptors), record.is_spare, *optional]
+        self._map.put_essential(lane, value)
+        self._records[lane] = record
+
+    def _hand_off(self, lane: str, record: LaneRecord) -> None:
+        """Write the record that transfers or parks a lane, and stop using the lane."""
+        # Later increments need a new default lane.
+        if lane == self._default_lane:
+            self._created_count += 1
+            self._default_lane = f"{self._store.replica}{self._created_count}"
+        self._disown(lane)
+        writer_id = self.writer.writer_ids.pop(lane, None)
+        # A parked lane carries no ID for sharded writes. Two copies of a data directory could each
+        # take over the lane, and would then give the same dot to different writes.
+        if writer_id is not None and not record.acceptors:
+            record = record._replace(writer_id=writer_id.encode())
+        self._write(lane, record)
 
     # Acquiring a lane.
 
-    def await_cluster(self, now: int) -> None:
-        """Start a `TakeoverDelay` if needed, because a cluster may know this member's address."""
-        if self._parked_alone():
-            self.writer.private_parts = []
-            self._delay.start(now)
-            self._timers.set("await cluster", now + CONTACT_WAIT_NS, self._on_contact_wait_over)
-
-    def _on_contact_wait_over(self, now: int) -> None:
-        self.run_pending(now)
-        if self._takeovers:
-            self._timers.set("await cluster", now + LANE_TIMEOUT_NS, self.run_pending)
-
-    def _parked_alone(self) -> list[str]:
-        """Return the parked lanes whose only acceptor is this member's directory."""
-        parked = LaneRecord("", (directory_id(self._membership.me.key),), is_spare=False)
-        return [lane for lane, record in self._records.items() if record == parked]
-
     def start_acquiring(self, now: int) -> None:
-        """Begin to acquire a lane, now that this process has caught up. Later calls do nothing."""
-        if not self._is_caught_up:
-            self._is_caught_up = True
-            self.is_acquiring = True
+        """Begin to acquire a lane, once this process has synced. Later calls do nothing."""
+        if self._phase is Phase.SYNCING:
+            self._phase = Phase.ACQUIRING
             self.run_pending(now)
             if self.is_acquiring:
                 self._timers.set("stop waiting", now + LANE_TIMEOUT_NS, self._stop_waiting)
 
     def _stop_waiting(self, _: int) -> None:
-        self.is_acquiring = False
+        if self._phase is Phase.ACQUIRING:
+            self._phase = Phase.RUNNING
         self._timers.stop("stop waiting")
 
     def stop_acquiring(self, now: int) -> None:
@@ -400,16 +364,9 @@ class Lanes:
         self._wants_lane = False
         self._stop_waiting(now)
 
-    def on_member_changed(self) -> None:
-        """Check again whether a parked lane is available: its last acceptor may have returned."""
-        if self.writer.private_parts is not None and len(self._membership.claims()) > 1:
-            self.writer.private_parts = None
-        if self._wants_lane and self._records:
-            self._work.add("lanes")
-
     def _request_lane(self, now: int) -> None:
         """Request a lane from the next member that may have one, if this process needs a lane."""
-        if not self._is_caught_up or (self._needs_lane and self.is_busy):
+        if self._phase is Phase.SYNCING or (self._needs_lane and self.is_busy):
             return
         member = self._next_member_to_ask() if self._needs_lane else None
         if member is None:
@@ -425,8 +382,9 @@ class Lanes:
     def _on_lane_response(self, body: bytes | None, now: int) -> None:
         self._is_requesting = False
         # The record was pushed before the response, but may have been lost and need to be pulled.
+        # Ask no other member meanwhile, or this process could receive two lanes.
         if body == YES:
-            self._timers.set("granted", now + REQUEST_TIMEOUT_NS, self.run_pending)
+            self._timers.set("await record", now + REQUEST_TIMEOUT_NS, self.run_pending)
         self._work.add("lanes")
 
     def _next_member_to_ask(self) -> Claim | None:
@@ -473,7 +431,7 @@ class Lanes:
 
     def _serve_requests(self, now: int) -> None:
         """Give a lane to each waiting member, taking over parked lanes as needed."""
-        while self._requests and self._is_caught_up:
+        while self._requests and self._phase is not Phase.SYNCING:
             caller, deadline, respond = self._requests[0]
             lane = self._spare_lane()
             if now < deadline and lane is not None:
@@ -514,6 +472,8 @@ class Lanes:
         incoming_lanes = self._takeovers.keys() | self._unchecked.keys()
         return len(incoming_lanes) > needed_here
 
+    # Leaving.
+
     def hand_off_all(self, successor: Claim | None, recent: Iterable[str]) -> None:
         """Hand all lanes to `successor`, or park them, because this member stops.
 
@@ -521,7 +481,7 @@ class Lanes:
             successor: The member that has agreed to inherit, if any.
             recent: The directories of the absent members that are expected, or that left recently.
         """
-        self._check_ownership()
+        self._update_ownership()
         self._reuse_lane_after_short_run()
         me = self._membership.me
         lanes = list(self._owned)
@@ -540,21 +500,7 @@ class Lanes:
             for lane in lanes:
                 self._hand_off(lane, record)
 
-    def _reuse_lane_after_short_run(self) -> None:
-        """Keep a script that always exits during its `TakeoverDelay` from adding a lane per run.
-
-        The first such run parks a second lane. Later runs use the lane that a takeover chooses
-        last. The only acceptor needs no confirmation, because no other member receives the writes.
-        """
-        if self.writer.private_parts is None or not self.writer.last_used_lane:
-            return
-        lanes = self._parked_alone()
-        if len(lanes) > 1:
-            self.writer.lane = max(lanes)
-            self._owned[self.writer.lane] = None
-            self._move_private_parts()
-
-    # Takeovers of parked lanes.
+    # Takeovers of parked lanes (rule 6).
 
     def _take_over_parked_lane(self, now: int) -> bool:
         """Take over a parked lane whose first acceptor is this member, or return False."""
@@ -563,7 +509,7 @@ class Lanes:
         if not lanes:
             return False
         lane = lanes[0]
-        record = self._records[lanes[0]]
+        record = self._records[lane]
         self._write(lane, record._replace(owner=self._store.replica))
         dot, _ = self._map.versions(lane)[0]
         self._takeovers[lane] = PendingTakeover(dot, set(record.acceptors))
@@ -575,42 +521,38 @@ class Lanes:
     def _request_confirmation(self, lane: str, acceptor: str, backoff: int, now: int) -> None:
         """Ask `acceptor` to confirm the takeover of `lane`.
 
-        `_on_confirmation` receives the response, or None if there is none. It repeats the request
-        after `backoff` until the acceptor confirms or the takeover ends.
+        `_on_confirmation_response` repeats the request after `backoff`, until the acceptor confirms
+        or the takeover ends.
         """
         takeover = self._takeovers.get(lane)
         if takeover is None:
             return
         member = self._members_by_directory().get(acceptor)
         body = _encode_takeover(lane, takeover.dot, acceptor)
-        on_response = partial(self._on_confirmation, lane, acceptor, backoff)
+        on_response = partial(self._on_confirmation_response, lane, acceptor, backoff)
         if member is None:
             on_response(None, now)
         elif member is self._membership.me:
-            self._on_confirm_request(member, body, now, on_response, now)
+            self._on_confirmation_request(member, body, now, on_response, now)
         else:
-            self._rpc.call(
-                member, RpcKind.LANE_CONFIRMATION, body, now + REQUEST_TIMEOUT_NS, now, on_response
-            )
+            deadline = now + REQUEST_TIMEOUT_NS
+            self._rpc.call(member, RpcKind.LANE_CONFIRMATION, body, deadline, now, on_response)
 
-    def _on_confirm_request(
+    def _on_confirmation_request(
         self, _caller: Claim, body: bytes, _deadline: int, respond: Responder, now: int
     ) -> None:
         """Confirm a takeover once it is persisted locally as the only version of its record."""
         me = self._membership.me
         lane = body.partition(b"\0")[0].decode(errors="replace")
-        versions = (
-            self._map.versions(lane)
-            if len(body) < MAX_CONFIRMATION_BYTES and has_disk(me.extensions)
-            else []
-        )
+        can_confirm = len(body) < MAX_CONFIRMATION_BYTES and has_disk(me.extensions)
+        versions = self._map.versions(lane) if can_confirm else []
         stored = [_encode_takeover(lane, dot, directory_id(me.key)) for dot, _ in versions]
-        if len(stored) == 1 and stored[0] == body:
+        if stored == [body]:
             self._when_saved(partial(respond, YES), now)
         else:
             respond(NO, now)
 
-    def _on_confirmation(
+    def _on_confirmation_response(
         self, lane: str, acceptor: str, backoff: int, body: bytes | None, now: int
     ) -> None:
         takeover = self._takeovers.get(lane)
@@ -619,9 +561,97 @@ class Lanes:
             self._unchecked[lane] = None
             self._work.add("lanes")
         elif takeover is not None:
-            next_backoff = min(2 * backoff, self._timing.reconnect_interval)
+            next_backoff = min(2 * backoff, self._shared.timing.reconnect_interval)
             retry = partial(self._request_confirmation, lane, acceptor, next_backoff)
             self._timers.set((lane, acceptor), now + backoff, retry)
+
+    # Delayed takeovers (`takeover_delay.py`). During the delay, this process increments in its
+    # default lane, which adds a part to each counter. Such a part is private as long as no other
+    # member or backup can have seen it, and a private part can still move into another lane.
+    # `writer.private_parts` lists the keys of these parts, and is None when no part can move.
+
+    def await_cluster(self, now: int) -> None:
+        """Start a `TakeoverDelay` if needed, because a cluster may know this member's address."""
+        if self._parked_alone():
+            self.writer.private_parts = []
+            self._delay.start(now)
+            self._timers.set("await cluster", now + CONTACT_WAIT_NS, self._on_contact_wait_over)
+
+    def _on_contact_wait_over(self, now: int) -> None:
+        """Begin the delayed takeover if it is due, and let readiness wait briefly for its end."""
+        self.run_pending(now)
+        if self._takeovers:
+            self._timers.set("await cluster", now + LANE_TIMEOUT_NS, self.run_pending)
+
+    def _parked_alone(self) -> list[str]:
+        """Return the parked lanes whose only acceptor is this member's directory."""
+        parked = LaneRecord("", (directory_id(self._membership.me.key),), is_spare=False)
+        return [lane for lane, record in self._records.items() if record == parked]
+
+    def _move_private_parts(self) -> None:
+        """Move the increments that were made during a `TakeoverDelay` into the current lane."""
+        keys = self.writer.private_parts
+        self.writer.private_parts = None
+        if not keys or not self._maps.is_open:
+            return
+        with self._store.unlimited():
+            self._store.remove_tombstones(keys)
+            for key in keys:
+                prefix = value_prefix(key)
+                kind = PNCounter.KIND, len(prefix)
+                PNCounter.view_of(self._store, prefix, kind)._move_part(key)
+
+    def _reuse_lane_after_short_run(self) -> None:
+        """Move the private parts into a parked lane, if this process exits during the delay.
+
+        A script that always exits that early never takes over a lane, and would park a new lane
+        after each run. Instead, only its first run parks a second lane, and later runs reuse that
+        lane. They need no confirmation, because this directory is the only acceptor.
+        """
+        if self.writer.private_parts is None or not self.writer.last_used_lane:
+            return
+        lanes = self._parked_alone()
+        if len(lanes) > 1:
+            # `_available` sorts by name, so a regular takeover would choose this lane last.
+            self.writer.lane = max(lanes)
+            self._owned[self.writer.lane] = None
+            self._move_private_parts()
+
+    # Tombstones (rule 4).
+
+    def _unowned_lanes(self) -> list[str]:
+        """Return the lanes that have stable tombstones, and appear to have no running owner."""
+        members = (self._membership.me, *self._membership.others())
+        running = tuple(replica_name(member.extensions) for member in members)
+
+        def has_owner(lane: str) -> bool:
+            if lane in self._records:
+                # A recipient never catches up if a crash has destroyed updates that it waits for.
+                return self._records[lane].owner in running and lane not in self._unchecked
+            # A lane without a record belongs to its creator, whose ID starts the lane's name.
+            return lane.startswith(running) and not self._map.versions(lane)
+
+        # Release 0.3.0 had no lanes. Its parts are listed under "", and are not archived.
+        return [lane for lane in self.writer.tombstones if lane and not has_owner(lane)]
+
+    def _collect_tombstones(self, now: int) -> None:
+        """Remove the tombstones in the lanes that this process owns (rule 4).
+
+        `writer.tombstones` has only stable tombstones.
+        """
+        tombstones = self.writer.tombstones
+        for lane in (self._default_lane, *self._owned):
+            if lane not in tombstones:
+                continue
+            limit = MAX_TOMBSTONES_PER_SLICE * self._shared.pacer.slices
+            keys = list(islice(tombstones[lane], limit))
+            self._store.remove_tombstones(keys)
+            for key in keys:
+                del tombstones[lane][key]
+            if tombstones[lane]:
+                self._timers.set("retry", now + MILLISECOND, self.run_pending)
+            else:
+                del tombstones[lane]
 
 
 def _encode_takeover(lane: str, dot: Dot, acceptor: str) -> bytes:

@@ -17,7 +17,8 @@ from collections.abc import Callable
 from itertools import islice
 
 from coterie.crdt import BoundedCounter, Store
-from coterie.crdt.types.bounded_counter import read_old_loans
+from coterie.crdt.types.bounded_counter import balance_of_row
+from coterie.crdt.types.bounded_rows import read_old_loans
 from coterie.gossip.counters.heirs import Heirs, Will
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND
@@ -50,11 +51,11 @@ class OldLoans:
     def run_pending(self, now: int) -> None:
         """Settle a slice of the counters. The store must be open."""
         heirs = self._heirs
-        for replica in list(filter(self._is_held, heirs.expiring)):
+        for replica in list(filter(heirs.is_held, heirs.expiring)):
             heir = heirs.heir_of(replica)
             match heirs.map.get_including_expired(replica + OWNER_SUFFIX):
-                case [str(home)]:
-                    heirs.write_will(replica, Will(heir, home))
+                case [str(lender)]:
+                    heirs.write_will(replica, Will(heir, lender))
             heirs.name_heir(replica, heir)
         queue = self._store.queues.old_loans
         if queue and "slice" not in self._timers:
@@ -63,9 +64,6 @@ class OldLoans:
                 for prefix in list(islice(queue, MAX_COUNTERS_PER_SLICE)):
                     self.settle(prefix)
 
-    def _is_held(self, row: str) -> bool:
-        return self._heirs.custody_of(row).holder == self._store.replica
-
     def settle(self, prefix: bytes) -> None:
         """Settle the loans that this process holds in the counter at `prefix`."""
         store = self._store
@@ -73,10 +71,10 @@ class OldLoans:
             return
         counter = BoundedCounter.view_of(store, prefix, (BoundedCounter.KIND, len(prefix)))
         with store.unlimited():
-            is_open = keep_promises(counter, self._is_held)
+            is_open = finish_old_returns(counter, self._heirs.is_held)
             for (holder, owner), debt in _debts(counter).items():
-                amount = min(debt, counter._sum(holder))
-                if not self._is_held(holder):
+                amount = min(debt, balance_of_row(counter, holder))
+                if not self._heirs.is_held(holder):
                     is_open = True
                 elif amount > 0:
                     loan = holder + LOAN_INFIX + owner
@@ -87,7 +85,7 @@ class OldLoans:
         for row in counter.replicas():
             holder, _, owner = row.partition(LOAN_INFIX)
             if owner and "+" not in owner and not self._heirs.heir_of(row):
-                if self._is_held(holder):
+                if self._heirs.is_held(holder):
                     self._heirs.write_will(row, Will(holder, owner))
                     self._heirs.name_heir(row, holder)
                 else:
@@ -97,18 +95,16 @@ class OldLoans:
         del store.queues.old_loans[prefix]
 
 
-def keep_promises(counter: BoundedCounter, is_held: Callable[[str], bool]) -> bool:
+def finish_old_returns(counter: BoundedCounter, is_held: Callable[[str], bool]) -> bool:
     """Send what the held rows have promised. Return whether other rows have such promises."""
     has_others = False
     for name, row in counter._rows().items():
         loans = read_old_loans(row.transfers).items()
-        unsent = {
-            account: promised - sent for account, (promised, sent) in loans if promised > sent
-        }
+        unsent = {key: promised - sent for key, (promised, sent) in loans if promised > sent}
         if unsent and not is_held(name):
             has_others = True
         elif unsent:
-            available = max(0, counter._sum(name) + sum(unsent.values()))
+            available = max(0, balance_of_row(counter, name) + sum(unsent.values()))
             for (holder, owner), promised in unsent.items():
                 amount = min(promised, available)
                 available -= amount

@@ -35,7 +35,7 @@ async def find_imbalances(peer: Peer) -> Imbalances:
         if counter is not None and (total := counter._sum(VALUE)) < 0:
             found.overspent[_path_of(counter)] = -total
         elif counter is not None and not foreign.issuperset(_writers_of(counter)):
-            for holder, rights in peer.components.rights.orphaned_rights(counter).items():
+            for holder, rights in peer.components.rights.orphans.rights_in(counter).items():
                 if holder not in foreign:
                     found.orphaned[_path_of(counter)] += rights
         if count % VALUES_PER_CHECKPOINT == 0:

@@ -125,7 +125,7 @@ def deletes_only_the_first_level(patch: pytest.MonkeyPatch) -> None:
 
 def spends_without_rights(patch: pytest.MonkeyPatch) -> None:
     """Let every replica of a bounded counter decrement without rights."""
-    patch.setattr(BoundedCounter, "_row_for_spending", lambda self, n: self._own_row())
+    patch.setattr(BoundedCounter, "_fund_own_row", lambda self, n: self._own_row())
 
 
 def keeps_transferred_rights(patch: pytest.MonkeyPatch) -> None:

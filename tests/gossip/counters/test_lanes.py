@@ -98,14 +98,14 @@ def test_claim_is_not_confirmed_while_an_acceptor_cannot_save_it(monkeypatch):
     for node in sim.nodes:
         stop(sim, node)
     confirmed_by = set()
-    confirm = Lanes._on_confirmation
+    confirm = Lanes._on_confirmation_response
 
     def record(self, lane, acceptor, backoff, body, now):
         if body == YES:
             confirmed_by.add(acceptor)
         confirm(self, lane, acceptor, backoff, body, now)
 
-    monkeypatch.setattr(Lanes, "_on_confirmation", record)
+    monkeypatch.setattr(Lanes, "_on_confirmation_response", record)
     monkeypatch.setattr(Persistence, "when_durable", lambda *_: None)
     start_and_count(sim, *sim.nodes)
     sim.run(3.0)

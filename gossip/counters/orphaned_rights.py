@@ -1,0 +1,165 @@
+"""Finds the bounded-counter rights that no member holds, and takes them.
+
+Rights are orphaned if the chain of heirs from their row ends at no member. This happens when a
+process crashes and never returns, or when a backup is restored into a new cluster. Only the
+counters still know such replicas, so `force-leave` and a restore scan the counters, in slices.
+
+A scan of all counters adopts the holders (see `rights.py`). If a later backup shows that a holder
+had sold more, the heir's rights then fall at once, whichever member restores that backup. But an
+adoption applies to every counter, so a restore of only some values transfers the rights instead.
+
+A holder has a deficit if it has spent more than its rows have. Suppose that a restore transfers 100
+rights from A to this member, and that a later backup shows that A had sold 60. A's row then falls
+to -60. The scan covers such deficits, or this member could sell the same 60 again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+
+from coterie.crdt import BoundedCounter, Store
+from coterie.crdt.core.keys import encode_component, encode_key
+from coterie.crdt.types.bounded_counter import hand_over, is_stored_under, rights_by_holder
+from coterie.gossip.counters.heirs import Heirs
+from coterie.gossip.counters.old_loans import finish_old_returns
+from coterie.gossip.member import State, replica_name
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.timing import MILLISECOND
+
+MAX_SCANNED_VALUES_PER_SLICE = 64
+"""Maximum number of values to scan in one slice, which takes about a millisecond."""
+
+SCAN_INTERVAL_NS = 10 * MILLISECOND
+
+MAX_BLOCKING_SCAN_VALUES = 4096
+"""Maximum number of values to scan when the result is needed immediately."""
+
+
+class OrphanedRights:
+    """Reports the orphaned rights of a counter, and runs the scan that takes them.
+
+    Args:
+        adopt: Adopts replicas, and writes their records before it returns.
+        recipient: Returns the replica that gets the rights: this one, unless it is an observer's.
+    """
+
+    def __init__(
+        self,
+        shared: PeerContext,
+        store: Store,
+        heirs: Heirs,
+        adopt: Callable[[list[str]], None],
+        recipient: Callable[[], str],
+    ) -> None:
+        self._membership = shared.membership
+        self._timers = shared.timers.scope(OrphanedRights)
+        self._store = store
+        self._heirs = heirs
+        self._adopt = adopt
+        self._recipient = recipient
+        self.scan: Iterator[BoundedCounter | None] | None = None
+        """The values that the scan has yet to visit, or None if no scan is running. The iterator
+        yields None for a value of another type, which also counts toward the size of a slice.
+        """
+        self._covers_all = False
+        """Whether the scan takes the rights in all counters, and not only under `_prefixes`."""
+        self._prefixes: tuple[bytes, ...] = ()
+        """The key prefixes of the values that a partial restore has written."""
+
+    def rights_in(self, counter: BoundedCounter) -> dict[str, int]:
+        """Return the orphaned rights in `counter`, sorted by their holder."""
+        listed = self.listed_replicas()
+        rights = rights_by_holder(counter)
+        holders = (holder for holder in rights if rights[holder] > 0)
+        orphans = (holder for holder in holders if self._heirs.last_heir_of(holder) not in listed)
+        return {holder: rights[holder] for holder in sorted(orphans)}
+
+    def _deficits_in(self, counter: BoundedCounter) -> dict[str, int]:
+        """Return the deficits in `counter` that no member has inherited, by their holder."""
+        sums = rights_by_holder(counter).items()
+        return {holder: -total for holder, total in sums if total < 0 and self._is_orphaned(holder)}
+
+    def _is_orphaned(self, row: str) -> bool:
+        return self._heirs.last_heir_of(row) not in self.listed_replicas()
+
+    def listed_replicas(self) -> set[str]:
+        """Return the replicas of the members that are listed and did not leave."""
+        claims = (self._membership.me, *self._membership.claims())
+        remaining = (claim for claim in claims if claim.state is not State.LEFT)
+        return {replica_name(claim.extensions) for claim in remaining if claim.extensions}
+
+    def may_exist(self) -> bool:
+        """Return whether a counter has orphaned rights, or there are too many values to check."""
+        if not self._store.queues.has_seen_rights:
+            return False
+        return any(
+            index >= MAX_BLOCKING_SCAN_VALUES or (counter is not None and self.rights_in(counter))
+            for index, counter in enumerate(self._store.values_of_type(BoundedCounter))
+        )
+
+    def extend_scope(self, names: Iterable[str] | None) -> None:
+        """Make the scan take the rights in the values `names`, or in all values for None."""
+        if names is None:
+            self._covers_all = True
+        else:
+            self._prefixes += tuple(encode_component(encode_key(name)) for name in names)
+
+    def run_pending(self, now: int) -> None:
+        """Scan the next slice of values, unless the pause after the previous slice still lasts."""
+        store = self._store
+        if self.scan is None or store.frozen or "pause" in self._timers:
+            return
+        # A suspended batch may still be rolled back, with all that the scan would write. The scan
+        # also needs the keys in order, and sorting them all at once would take too long. While many
+        # keys are unsorted, `advance_listing` uses the slice to sort some, and returns True.
+        if not store.in_batch and not store.advance_listing(b""):
+            # An expired counter is hidden. If the restore has extended its deadline, the counter
+            # stays hidden until the store applies the new deadline, and the scan would miss it.
+            store.apply_deadlines(list(filter(store.hidden.has_pending_keys, store.hidden.names)))
+            counters = list(islice(self.scan, MAX_SCANNED_VALUES_PER_SLICE))
+            with store.unlimited():
+                for counter in counters:
+                    if counter is not None:
+                        self._take_rights(counter)
+                        self._cover_deficits_from_own_rights(counter)
+            if len(counters) < MAX_SCANNED_VALUES_PER_SLICE:
+                self.scan = None
+                self._prefixes = ()
+                self._covers_all = False
+                return
+        self._timers.set("pause", now + SCAN_INTERVAL_NS, self.run_pending)
+
+    def _take_rights(self, counter: BoundedCounter) -> None:
+        """Take the orphaned rights in `counter`, if the scope of the scan includes it."""
+        if not self._covers_all and not is_stored_under(counter, self._prefixes):
+            return
+        finish_old_returns(counter, self._is_orphaned)
+        self._cover_deficits_from_orphans(counter)
+        if self._covers_all:
+            # Unlike a transfer, an adoption lets the loans among these rights return.
+            self._adopt([self._heirs.last_heir_of(holder) for holder in self.rights_in(counter)])
+        # Transfer what is still orphaned. An observer then passes on as much as it has gained.
+        previous = counter.rights
+        for holder in self.rights_in(counter):
+            hand_over(counter, holder, counter.replica)
+        hand_over(counter, counter.replica, self._recipient(), limit=counter.rights - previous)
+
+    def _cover_deficits_from_orphans(self, counter: BoundedCounter) -> None:
+        """Cover deficits before any rights are taken, because those rights include what was spent.
+
+        A restore can separate an overspent row from its heir, whose rows have made up for it.
+        """
+        for overspent in self._deficits_in(counter):
+            for holder in self.rights_in(counter):
+                deficit = self._deficits_in(counter).get(overspent, 0)
+                hand_over(counter, holder, overspent, limit=deficit)
+
+    def _cover_deficits_from_own_rights(self, counter: BoundedCounter) -> None:
+        """Give up this member's rights for the deficits that orphaned rights cannot cover."""
+        for overspent in self._deficits_in(counter):
+            deficits = self._deficits_in(counter)
+            uncovered = sum(deficits.values()) - sum(self.rights_in(counter).values())
+            if uncovered > 0 and counter.rights:
+                amount = min(uncovered, deficits.get(overspent, 0))
+                hand_over(counter, counter.replica, overspent, limit=amount)
