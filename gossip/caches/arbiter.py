@@ -162,7 +162,7 @@ class CacheArbiter:
             name, key, fields = msgpack.unpackb(body)
             total = Total(*fields)
             # A starting member may lack the totals of other members.
-            if list(map(type, total)) == [bytes, str, int, int] and self._shared.readiness.ready:
+            if list(map(type, total)) == [bytes, str, int, int] and self._shared.has_caught_up:
                 with self._store.unlimited():
                     response = msgpack.packb(self._open(name, total.stamp).put_total(key, total))
         self._replication.flush(now)

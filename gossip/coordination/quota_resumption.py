@@ -184,7 +184,7 @@ class QuotaResumption:
 
     def run_pending(self, now: int) -> None:
         """Confirm the clock and reserve the record, once this member's name is settled."""
-        if not self._shared.readiness.ready:
+        if not self._shared.has_caught_up:
             return
         # If all members leave, the last ones have no clock to compare with when they save.
         if self._clock_offset is None and self._quotas.names:

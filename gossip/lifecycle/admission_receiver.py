@@ -83,7 +83,7 @@ class AdmissionReceiver:
     ) -> None:
         """Process the response to any earlier admission request, however late it arrives."""
         listed = self._membership.get(sender)
-        if self._shared.readiness.ready or listed is None or listed.epoch != epoch:
+        if self._shared.has_caught_up or listed is None or listed.epoch != epoch:
             return
         if listed.state is LEFT:
             return

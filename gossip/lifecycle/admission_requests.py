@@ -131,15 +131,15 @@ class AdmissionRequests:
         """Return the required members that have not admitted this member yet."""
         return [c for c in self.required() if self._admitted.get(c.name) != c.epoch]
 
-    def wait_reason(self, pending: list[Claim]) -> str:
-        """Return why one of the `pending` members has not admitted this member, or "" for none."""
+    def wait_reason(self, pending: list[Claim]) -> str | None:
+        """Return why one of the `pending` members has not admitted this member, if any."""
         for other in pending:
             if other.newest < OLDEST_PROTOCOL:
                 return too_old_reason(other.name, other.newest)
             status = self._rejections.get(other.name)
             if status is not None:
                 return _REJECTION_REASONS[status].format(other.name, self._membership.me.address)
-        return f"{pending[0].name} has not answered yet" if pending else ""
+        return f"{pending[0].name} has not answered yet" if pending else None
 
     @property
     def admission_count(self) -> int:

@@ -153,7 +153,7 @@ class AdmissionResponder:
         if status not in ADMITTED_STATUSES:
             return Admission(int(status), context_hash, b"")
         context = b"" if known_hash == context_hash else self._store.summary()
-        state = ResponderState.READY if self._shared.readiness.ready else ResponderState.STARTING
+        state = ResponderState.READY if self._shared.has_caught_up else ResponderState.STARTING
         if self._seed_wait.state is WaitState.POSSIBLE_SEED:
             state = ResponderState.POSSIBLE_SEED
         # The requester must also wait for the data that this member is still waiting for.

@@ -58,8 +58,8 @@ class ClusterData:
             self.mark_complete()
         return self._is_complete
 
-    def wait_reason(self) -> str:
-        """Return why this member must not become ready, or "" if it may."""
+    def wait_reason(self) -> str | None:
+        """Return why this member must not become ready, or None if it may."""
         if self.bootstrap or self.has_data():
-            return ""
+            return None
         return "`bootstrap` is false, so it needs the data of a ready member"

@@ -1,4 +1,4 @@
-"""Makes a leaver without a disk wait while a successor may be at a silent join address.
+"""Makes a leaver without a disk wait while another member may be at a silent join address.
 
 Suppose that B joins A, and that neither has a disk. A restarts just as the network fails, hears
 from nobody, and becomes ready. The rollout then stops B, which has the only copy of the data. B
@@ -38,7 +38,7 @@ class LastCopy:
         self._addresses = self._reconnect.once_occupied_addresses()
         self._reconnect.closed_ports.on_leave(now)
 
-    def awaits_successor(self, now: int) -> bool:
+    def awaits_silent_address(self, now: int) -> bool:
         """Return whether an address is still silent, and no member that stays has responded."""
         if self._handoff.has_staying_member() or not self._handoff.may_extend(now):
             return False
@@ -57,7 +57,7 @@ class LastCopy:
 
     def ask(self, now: int) -> None:
         """Send join requests if they are due, and log the reason for a wait that is not brief."""
-        if now < self._ask_at or not self.awaits_successor(now):
+        if now < self._ask_at or not self.awaits_silent_address(now):
             return
         interval = self._timing.pull_delay
         waited = now - self._began_at
@@ -70,5 +70,5 @@ class LastCopy:
         self._reconnect.ask(self._addresses)
         may_respond = any(other.state is ALIVE for other in self._handoff.remaining_members())
         usual_wait = self._timing.leave_timeout // 3 if may_respond else 2 * interval
-        if waited >= usual_wait and self.awaits_successor(now):
+        if waited >= usual_wait and self.awaits_silent_address(now):
             self._warnings.warn("awaiting successor", now, self._addresses[0])

@@ -58,13 +58,13 @@ class LocalSources:
         if now >= self._deadline:
             self.unresponsive = []
 
-    def wait_reason(self) -> str:
-        """Return which source this member is waiting for, or "" if the wait is over."""
+    def wait_reason(self) -> str | None:
+        """Return which source this member is waiting for, or None if the wait is over."""
         if self.unresponsive:
             return (
                 f"the process at {self.unresponsive[0]} runs on this host, but has not answered yet"
             )
-        return "it is reading the shared data directory" if self.has_unread_directories else ""
+        return "it is reading the shared data directory" if self.has_unread_directories else None
 
 
 class StartupPlacement(Placement):

@@ -210,11 +210,11 @@ class MissingMembers:
             del sources[0]
         del self._sources[list_hash]
 
-    def wait_reason(self) -> str:
-        """Return which list this member is waiting for, or "" if all lists have arrived."""
+    def wait_reason(self) -> str | None:
+        """Return which list this member is waiting for, or None if all lists have arrived."""
         for sources in self._sources.values():
             return f"{sources[0]} has not reported the missing members yet"
-        return ""
+        return None
 
     def _on_response(self, list_hash: bytes, body: bytes | None, now: int) -> None:
         if body is None:

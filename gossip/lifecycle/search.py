@@ -129,8 +129,8 @@ class Search:
         """Whether a silent address is awaited, or has responded only to the last attempt."""
         return self.awaits_silence or self.phase is Phase.LAST_ATTEMPT
 
-    def wait_reason(self) -> str:
-        """Return why the search must continue, or "" if no member awaits anything."""
+    def wait_reason(self) -> str | None:
+        """Return why the search must continue, or None if no member awaits anything."""
         if self.state is not SearchState.IDLE:
             return f"{self._awaited} has not answered yet"
         if self.failed_member is not None:
@@ -138,4 +138,4 @@ class Search:
         for name, state in self.reports.items():
             if state == SearchState.SILENT or self._reconnect.has_other_join_addresses:
                 return f"{name} is still waiting for its join addresses"
-        return ""
+        return None

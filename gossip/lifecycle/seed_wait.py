@@ -48,7 +48,7 @@ class WaitState(Enum):
 
 
 class SeedWait:
-    """The wait of one member. The caller must call `finish` once `reason` returns "".
+    """The wait of one member. The caller must call `finish` once `reason` returns None.
 
     Args:
         on_timer: Called when the timer fires, because a cluster has had time to find its seed.
@@ -66,8 +66,8 @@ class SeedWait:
         """Until this time, name resolution may add seeds."""
         self._rejection_deadline = 0
         """Until this time, the seed that sent `_rejection` counts as running."""
-        self._rejection = ""
-        """Why a seed last rejected this member, or "" if none has."""
+        self._rejection: str | None = None
+        """Why a seed last rejected this member, or None if none has."""
 
     @property
     def is_waiting(self) -> bool:
@@ -85,8 +85,8 @@ class SeedWait:
         *,
         has_met_others: bool,
         awaits_first_admission: bool,
-    ) -> str:
-        """Return why the wait must continue, or "" if nothing is left to wait for.
+    ) -> str | None:
+        """Return why the wait must continue, or None if nothing is left to wait for.
 
         Args:
             awaited_seeds: The seeds that have neither responded nor timed out.
@@ -94,7 +94,7 @@ class SeedWait:
             awaits_first_admission: Other members are listed, but none has admitted this member.
         """
         if awaited_seeds or now < max(self._resolution_deadline, self._rejection_deadline):
-            if self._rejection:
+            if self._rejection is not None:
                 return self._rejection
             if not has_met_others:
                 return "no other member has answered yet"
@@ -105,7 +105,7 @@ class SeedWait:
         may_have_joined_possible_seed = self.expects_contact and awaits_first_admission
         if now < self._contact_deadline or may_have_joined_possible_seed:
             return "it is waiting briefly for the members of an existing cluster"
-        return ""
+        return None
 
     # Transitions.
 

@@ -22,10 +22,12 @@ def should_wait_for_shards(handoff: Handoff, rebalancer: Rebalancer, now: int) -
     if not handoff.may_extend(now) or not progress.has_transferable_replicas():
         return False
     recipients = list(filter(may_store, handoff.remaining_members()))
-    if recipients and handoff.check_progress(now):
-        return True
+    if recipients:
+        handoff.update_progress(now)
+        if handoff.is_progressing(now):
+            return True
     # A suspected recipient soon either responds or is replaced by another member.
-    if handoff.has_response and any(member.state is State.SUSPECT for member in recipients):
+    if handoff.has_contact and any(member.state is State.SUSPECT for member in recipients):
         return True
     # Nothing is moving, so wait only if writes would otherwise be lost.
     recipients += filter(may_store, handoff.unreachable_members(now))

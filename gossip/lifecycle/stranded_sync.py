@@ -36,7 +36,7 @@ class StrandedSync:
         """End the unfinished sync, unless it is running or a member may still continue it."""
         shared = self._shared
         stability = self._replication.stability
-        if self._replication.range_sync_client.is_syncing or not shared.readiness.ready:
+        if self._replication.range_sync_client.is_syncing or not shared.has_caught_up:
             return
         # Ending the sync early would be safe, but would leave needless gaps in the causal context.
         if shared.membership.others():

@@ -85,7 +85,7 @@ class FailureNotices:
 
     def publish(self) -> None:
         """Write the notices of failed members, and remove outdated notices."""
-        if not self._shared.readiness.ready or not self._maps.may_write:
+        if not self._shared.has_caught_up or not self._maps.may_write:
             return
         names, self.unpublished = self.unpublished, {}
         if not is_publisher(self._membership):

@@ -64,7 +64,7 @@ class GarbageBudget:
     def charge(self, absences: Collection[str]) -> set[str]:
         """Charge the new garbage to the IDs `absences`, and return those without any budget."""
         was_starting = self._is_starting
-        self._is_starting = not self._shared.readiness.ready
+        self._is_starting = not self._shared.has_caught_up
         if not absences:
             # A starting member may not have learned of the saved absences again.
             if not was_starting:

@@ -114,7 +114,7 @@ class CatchUp:
             has_waited = now >= replica.holder_since + MAX_PLACEMENT_LAG_NS
             if has_waited or round_.is_known_holder(shard_id):
                 self._replicas.set_complete(shard_id)
-        elif not self._shared.readiness.ready:
+        elif not self._shared.has_caught_up:
             # This member may not have met the members with complete replicas yet.
             return
         elif self._was_complete(shard_id, round_):

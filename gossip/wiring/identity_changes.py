@@ -81,7 +81,7 @@ class IdentityChanges:
         self._quorum.expect_self()
         # Other members may have received events under the previous name. Under the same name,
         # the events are sent again, as after any change of the epoch.
-        if has_new_name and (self._shared.readiness.ready or kind == "cloned"):
+        if has_new_name and (self._shared.has_caught_up or kind == "cloned"):
             self._broadcasts.on_renamed(now)
         self._readiness_check.on_renamed(now)
         if rival is None:
@@ -97,7 +97,7 @@ class IdentityChanges:
         membership = self._membership
         previous = membership.me
         leave_claim = membership.identity.signed(previous._replace(state=State.LEFT))
-        if self._shared.readiness.ready:
+        if self._shared.has_caught_up:
             self._rights.return_to_original(original)
         identity = Identity(self._persistence.reset_identity(self._entropy))
         base_name = self._name if self._name != original.name else self._hostname

@@ -17,7 +17,7 @@ the subdirectory is one of the peer's `expected_directories`.
 
 The peer's `local_sources` track steps 2 and 3: the processes that have not announced their data
 (`unresponsive`), and whether the last check is still to come (`has_unread_directories`). Their
-`wait_reason` is "" once neither is left.
+`wait_reason` is None once neither is left.
 """
 
 from __future__ import annotations

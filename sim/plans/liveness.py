@@ -210,7 +210,7 @@ def wait_for_clock_readings(sim: Simulation, core: Collection[str], seconds: flo
 def is_waiting_for_lost_data(sim: Simulation, core: Collection[str]) -> bool:
     """Return whether only the timeout for an absent data source can make `core` ready (DATA-10)."""
     peers = _peers(sim, core).values()
-    if any(peer.components.shared.readiness.ready for peer in peers):
+    if any(peer.components.shared.has_caught_up for peer in peers):
         return False
     return any(map(has_lost_data_holder, peers))
 

@@ -144,7 +144,9 @@ SCENARIO_MUTANTS = {
             "gossip.lifecycle.cluster_data:ClusterData.wait_reason", "self.bootstrap or", "True or"
         ),
         "last-copy-does-not-wait": Bug(
-            "gossip.lifecycle.last_copy:LastCopy.awaits_successor", "bool(self._addresses)", "False"
+            "gossip.lifecycle.last_copy:LastCopy.awaits_silent_address",
+            "bool(self._addresses)",
+            "False",
         ),
     },
     "leaves": {
