@@ -100,7 +100,7 @@ class AdmissionReceiver:
         if not self._requests.has_admitted(listed):
             self._announced.announce(listed, context, now)
         if self._local_sources.unresponsive:
-            addresses = self._reconnect.configured_addresses_of(sender)
+            addresses = self._reconnect.addresses.leading_to(sender)
             self._local_sources.discard([listed.address, *addresses])
         # The data of a failed member is awaited, but it must admit this member again on recovery.
         if listed.state.running:

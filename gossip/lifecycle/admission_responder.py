@@ -204,7 +204,7 @@ class AdmissionResponder:
         urgent: set[str] = set()
         if self._search.phase is not Phase.ENDED:
             urgent.update(self._search.reports)
-            urgent.update(seed.name for seed in self._reconnect.running_seeds())
+            urgent.update(seed.name for seed in self._reconnect.addresses.running_seeds())
         others = [
             other
             for other in self._membership.full_others()

@@ -35,7 +35,7 @@ class LastCopy:
         """Treat the addresses as silent again, unless `ClosedPorts` knows them to be closed."""
         self._began_at = now
         self._ask_at = now
-        self._addresses = self._reconnect.once_occupied_addresses()
+        self._addresses = self._reconnect.addresses.once_occupied()
         self._reconnect.closed_ports.on_leave(now)
 
     def awaits_silent_address(self, now: int) -> bool:
@@ -46,12 +46,12 @@ class LastCopy:
         of_leavers = {
             address
             for name in self._handoff.leaving_names()
-            for address in reconnect.configured_addresses_of(name)
+            for address in reconnect.addresses.leading_to(name)
         }
         self._addresses = [
             address
             for address in self._addresses
-            if address not in of_leavers and reconnect.open_ports(address)
+            if address not in of_leavers and reconnect.addresses.open_destinations(address)
         ]
         return bool(self._addresses)
 
@@ -64,9 +64,9 @@ class LastCopy:
         self._ask_at = now + interval
         if waited < interval:
             # A running member usually responds to a poll, which costs less than a join request.
-            self._reconnect.ask(self._reconnect.unresponsive_addresses(self._addresses))
+            self._reconnect.ask(self._reconnect.addresses.unresponsive(self._addresses))
             return
-        self._reconnect.check_vacancy(self._addresses)
+        self._reconnect.addresses.check_local_ports(self._addresses)
         self._reconnect.ask(self._addresses)
         may_respond = any(other.state is ALIVE for other in self._handoff.remaining_members())
         usual_wait = self._timing.leave_timeout // 3 if may_respond else 2 * interval

@@ -76,7 +76,7 @@ class Search:
             self._reconnect.closed_ports.is_searching = False
 
     def _check_vacancy(self, now: int) -> None:
-        self._reconnect.check_vacancy(self._reconnect.silent_addresses())
+        self._reconnect.addresses.check_local_ports(self._reconnect.addresses.silent())
         self._timers.set("vacancy", now + FIRST_JOIN_RETRY_NS, self._check_vacancy)
 
     def _on_timeout(self, now: int) -> None:
@@ -100,13 +100,13 @@ class Search:
         if self.phase is Phase.ENDED:
             return
         self.state = SearchState.SILENT
-        if silent := self._reconnect.silent_addresses():
+        if silent := self._reconnect.addresses.silent():
             self._awaited = str(silent[0])
         elif self.failed_member is not None and not self.failed_member.refused:
             self._awaited = self.failed_member.name
         elif self.has_unresolved_names():
             self._awaited = "a join address"
-        elif awaited := self._reconnect.awaited_addresses(now):
+        elif awaited := self._reconnect.addresses.refresh_awaited(now):
             self.state = SearchState.CLOSED
             self._awaited = str(awaited[0])
         else:

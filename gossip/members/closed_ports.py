@@ -84,7 +84,7 @@ class ClosedPorts:
             self._before_leave.discard(address)
             self._hosts.pop(address.host, None)
 
-    def check_vacancy(self, addresses: Iterable[Address]) -> None:
+    def check_local_ports(self, addresses: Iterable[Address]) -> None:
         """Add the `addresses` that are vacant on this host. Only Linux reports ICMP errors."""
         for address in filter(self.is_vacant, addresses):
             self.add(address)

@@ -73,7 +73,7 @@ class SeedWatch:
         if self._single_seed is None or self._single_seed.name == target.name:
             return
         # The join address may have been removed, as that of a sibling is after the join.
-        if self._reconnect.configured_addresses_of(self._single_seed.name):
+        if self._reconnect.addresses.leading_to(self._single_seed.name):
             self._outbox.send_beacon(self._single_seed)
 
     def on_ready(self) -> None:
@@ -83,7 +83,7 @@ class SeedWatch:
 
     def on_member_lost(self, name: str) -> None:
         """Handle the member `name`, which is suspected, has failed or has left."""
-        if addresses := self._reconnect.configured_addresses_of(name):
+        if addresses := self._reconnect.addresses.leading_to(name):
             self._newly_vacated += addresses
             self._work.add("seeds")
 
@@ -101,7 +101,7 @@ class SeedWatch:
     def _start_watching(self, now: int) -> None:
         # A member that is alone already contacts its join addresses every second.
         if self._membership.others():
-            for address in self._reconnect.vacant_addresses():
+            for address in self._reconnect.addresses.vacant():
                 self._vacated_at.setdefault(address, now - RECENT_VACANCY_NS)
         if self._probe_interval > BEACON_INTERVAL_NS:
             self._timers.set("beacon", now + BEACON_INTERVAL_NS, self._send_beacon)
@@ -115,13 +115,13 @@ class SeedWatch:
     def _find_single_seed(self) -> Claim | None:
         """Return the only running seed, if this member is the one that sends beacons to it."""
         # A seed that knows other seeds finds its cluster by itself. A disk may have been replaced.
-        seeds = self._reconnect.running_seeds()
+        seeds = self._reconnect.addresses.running_seeds()
         if len(seeds) == 1 and self._is_permanent_poller(except_for=seeds[0].name):
             return seeds[0]
         return None
 
     def _poll(self, now: int) -> None:
-        vacant = self._reconnect.vacant_addresses()
+        vacant = self._reconnect.addresses.vacant()
         self._vacated_at = {at: self._vacated_at[at] for at in vacant if at in self._vacated_at}
         if not self._vacated_at:
             return

@@ -67,7 +67,7 @@ class ComponentRunner:
             [*map(Recipient, seeds), *components.persistence.known_members()], now
         )
         if alone:
-            components.reconnect.stop_waiting_for_host(
+            components.reconnect.addresses.stop_waiting_for_host(
                 components.membership.me.address.host, except_for=seeds
             )
         components.absences.start()

@@ -7,7 +7,7 @@ import os
 from collections.abc import Sequence
 
 from coterie import gossip
-from coterie.gossip.members.reconnect import WellKnownPorts
+from coterie.gossip.members.join_addresses import WellKnownPorts
 from coterie.node.configuration.config import Config, resolve_data_dir
 from coterie.node.configuration.key_derivation import as_key
 from coterie.node.configuration.loading import parse_disk_keys

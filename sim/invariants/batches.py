@@ -141,7 +141,7 @@ class BatchesChecker:
     def _record_exhausted_sync(self, reader: BatchReader, peer: Peer) -> None:
         """Record the partial batches if a range sync has just merged its last attempt."""
         client = peer.components.replication.range_sync_client
-        is_exhausted = client._attempts >= MAX_SYNC_ATTEMPTS and client._progress.is_complete
-        if is_exhausted and client._progress is not reader.exhausted_sync:
-            reader.exhausted_sync = client._progress
+        is_exhausted = client._attempts >= MAX_SYNC_ATTEMPTS and client._received.is_complete
+        if is_exhausted and client._received is not reader.exhausted_sync:
+            reader.exhausted_sync = client._received
             reader.split_by_sync = [b for b in self._batches if b.is_partial(peer.store)]

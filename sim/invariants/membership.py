@@ -178,10 +178,10 @@ class MembersChecker:
         waited = observer.last_step - observer.started_at
         knows_established = any(map(membership.get, self._done_waiting - {peer.name}))
         if waited < JOIN_TIMEOUT_NS and not knows_established:
-            responded = observer.listed_addresses | reconnect._responders.keys()
+            responded = observer.listed_addresses | reconnect.addresses.responders.keys()
             # A seed address that was saved on disk comes with the name of its member. That member
             # may have been found at another address.
-            for address, name in reconnect._join_addresses.items():
+            for address, name in reconnect.addresses.names.items():
                 if address not in responded and membership.get(name) is None:
                     detail = f"stopped waiting for {address} after only {waited / SECOND:.3f} s"
                     self._report(Rule.WAITS_FOR_SEEDS, host.name, now, detail)

@@ -305,7 +305,7 @@ def max_idle_datagrams(
     # Members poll the join address of an absent node, so that they find a restarted seed at once.
     absent = {host.address for host in sim._driver.hosts if host.name not in core}
     polled = sum(
-        len(absent.intersection(peer.components.reconnect.vacant_addresses())) for peer in peers
+        len(absent.intersection(peer.components.reconnect.addresses.vacant())) for peer in peers
     )
     limit += polled / len(peers) * (1 + seconds * SECOND / POLL_INTERVAL_NS)
     if timing.probe_interval > BEACON_INTERVAL_NS:
@@ -411,7 +411,7 @@ def is_connected(sim: Simulation, core: Collection[str]) -> bool:
     neighbors: dict[str, set[str]] = {name: set() for name in peers}
     for name, peer in peers.items():
         join_targets = [
-            by_address.get(address, "") for address in peer.components.reconnect._join_addresses
+            by_address.get(address, "") for address in peer.components.reconnect.addresses.names
         ]
         listed = [nodes.get((m.name, m.id), "") for m in peer.members() if m.state != "left"]
         for other in (*join_targets, *listed):

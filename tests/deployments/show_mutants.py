@@ -270,12 +270,12 @@ SCENARIO_MUTANTS = {
             "False",
         ),
         "range-sync-ignores-new-batches": Bug(
-            "gossip.replication.range_sync_client:RangeSyncClient._merge_buffered",
+            "gossip.replication.range_sync_client:RangeSyncClient._merge_or_restart",
             "can_restart and not has_all_batches",
             "False",
         ),
         "relay-forgets-synced-batches": Bug(
-            "gossip.replication.range_sync_client:RangeSyncClient._merge_buffered",
+            "gossip.replication.range_sync_client:RangeSyncClient._merge_or_restart",
             "if is_complete and in_all_ranges is not None",
             "if False",
         ),

@@ -83,7 +83,7 @@ def _probes(peer: Peer, scale: Scale) -> Iterator[Size]:
     yield "members behind a small MTU", len(mtu_check._too_small), scale.members
     yield "name conflict challenges", len(prober._challenges), MAX_CHALLENGES
     yield "pending probes", len(prober._pending), MAX_EXTRA_PROBES + 1
-    yield "probes without a direct ack", len(prober._late), MAX_LATE_PROBES
+    yield "probes without a direct ack", len(prober._measurements), MAX_LATE_PROBES
     yield "watches of silent members", len(prober._silence_watch._watches), MAX_WATCHES
     yield (
         "probes recorded for ICMP errors",
@@ -122,19 +122,20 @@ def _joins(peer: Peer, scale: Scale) -> Iterator[Size]:
     """
     seed_watch = peer.components.seed_watch
     reconnect = peer.components.reconnect
+    addresses = reconnect.addresses
+    closed_ports = reconnect.closed_ports
     yield "vacated join addresses", len(seed_watch._vacated_at), 2 * scale.members
     yield "newly vacated join addresses", len(seed_watch._newly_vacated), 2 * scale.members
-    yield "addresses to join", len(reconnect._join_addresses), 2 * scale.members
-    yield "addresses that responded", len(reconnect._responders), 2 * scale.members
-    yield "awaited addresses", len(reconnect._join_deadlines), 2 * scale.members
-    yield "once occupied addresses", len(reconnect._once_occupied), 2 * scale.members
-    closed_ports = peer.components.closed_ports
+    yield "addresses to join", len(addresses.names), 2 * scale.members
+    yield "addresses that responded", len(addresses.responders), 2 * scale.members
+    yield "awaited addresses", len(addresses._deadlines), 2 * scale.members
+    yield "once occupied addresses", len(addresses._once_occupied), 2 * scale.members
     yield "closed ports", len(closed_ports.addresses), 2 * scale.members
     yield "ports closed before a leave", len(closed_ports._before_leave), 2 * scale.members
     yield "hosts with closed ports", len(closed_ports._hosts), 2 * scale.members
     yield "recorded join requests", len(closed_ports._requests), MAX_RECORDED_REQUESTS
-    yield "hosts that cannot decrypt", len(reconnect._decrypt_failure_hosts), 2 * scale.members
-    yield "addresses of other clusters", len(reconnect._shared_port_addresses), 2 * scale.members
+    yield "hosts that cannot decrypt", len(addresses._decrypt_failure_hosts), 2 * scale.members
+    yield "addresses of other clusters", len(addresses._shared_port_addresses), 2 * scale.members
     yield "pending join requests", len(reconnect._pending_joins), MAX_PENDING_JOINS
     yield "join request nonces", len(reconnect._nonces), MAX_PENDING_JOINS
 

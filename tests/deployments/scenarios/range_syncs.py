@@ -80,5 +80,5 @@ def _count_synced(process: Process, keys: list[bytes]) -> int:
         return 0
     return sum(
         (len(keys) if high is None else bisect_left(keys, high)) - bisect_left(keys, low)
-        for low, high in _client_of(process)._progress.done
+        for low, high in _client_of(process)._received.done
     )

@@ -3,7 +3,7 @@
 import pytest
 
 from coterie.gossip import Address
-from coterie.gossip.members.reconnect import WellKnownPorts
+from coterie.gossip.members.join_addresses import WellKnownPorts
 from tests.gossip.virtual_network import VirtualNetwork
 
 SEED = Address("10.9.9.9", 7847)

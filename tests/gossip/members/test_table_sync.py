@@ -111,7 +111,7 @@ def test_range_sync_does_not_suppress_table_sync() -> None:
     friend = net.friend(peer)
     net.run(3)
     # The friend never responds, so the range sync stays in progress.
-    peer.components.replication.range_sync_client.begin(friend.claim, net.now)
+    peer.components.replication.range_sync_client.resume(friend.claim.name, net.now)
     assert not friend.take_received(Buckets)
     for _ in range(30):
         friend.sends(peer, Ack(0, hashes(peer)[0], b"another!"))

@@ -206,9 +206,7 @@ def syncing_peer():
     net = VirtualNetwork()
     peer = net.peer("n0")
     friend = net.friend(peer)
-    peer.components.replication.range_sync_client.begin(
-        peer.components.membership.get("friend"), net.now
-    )
+    peer.components.replication.range_sync_client.resume("friend", net.now)
     net.perform_effects(peer)
     return net, peer, friend
 

@@ -11,7 +11,7 @@ import trio
 import trio.testing
 
 from coterie.gossip import Address, Peer, Transmit
-from coterie.gossip.members.reconnect import WellKnownPorts
+from coterie.gossip.members.join_addresses import WellKnownPorts
 from coterie.node import Node
 from coterie.node.configuration.key_derivation import cluster_key
 from coterie.node.local_group import well_known_port

@@ -283,7 +283,7 @@ async def test_node_follows_a_name_whose_addresses_change(resolver: Resolver) ->
 
 def join_addresses(node: Node) -> list[Address]:
     assert node._runtime.peer is not None
-    return [*node._runtime.peer.components.reconnect._join_addresses]
+    return [*node._runtime.peer.components.reconnect.addresses.names]
 
 
 async def test_node_does_not_join_its_own_address(

@@ -317,7 +317,7 @@ def test_service_address_is_contacted_but_not_advertised():
                     while not node._runtime.peer.joined:
                         await trio.sleep(0.01)
                 assert not node.readiness.ready
-                contacted = node._runtime.peer.components.reconnect._join_addresses
+                contacted = node._runtime.peer.components.reconnect.addresses.names
                 return [node.address.host, [address.host for address in contacted]]
 
         print(json.dumps(trio.run(main)))

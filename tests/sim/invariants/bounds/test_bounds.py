@@ -23,7 +23,8 @@ DATA = frozenset(
     LaneWriter.archived_lanes LaneWriter.tombstones LaneWriter.unchecked_parts LaneWriter.writer_ids
     LeafHashes._hashes MissingMembers._expired NameExpiry._names_to_correct OldLoans._held_elsewhere
     Persistence._unloaded Persistence.pending Presences._added_in_batch QuotaGrants._known
-    RangeMerger._deferred_keys RangeMerger.unsaved_ranges SavedLog.unsaved ServiceCatalog._followers
+    RangeMerger._deferred_keys RangeMerger.unsaved_ranges RangeSyncClient._buffered_ranges
+    SavedLog.unsaved ServiceCatalog._followers
     ShortContexts.replaced StoreRecords._ranges StoreRecords._unsaved_batches Suspicions.ended
     UpdateLog.history WorkQueues.changed_internal_keys WorkQueues.newly_expired WorkQueues.old_loans
     WorkQueues.postponed WorkQueues.unlogged_keys WorkQueues.unsaved WorkQueues.unsent
@@ -36,9 +37,10 @@ FIXED = frozenset(
     BatchIndex._latest BatchIndex._stable Broadcasts.counts BucketQueue._buckets
     ComponentRunner._steps ContextRequests._asked Dispatcher._handlers Dispatcher._member_handlers
     EventStream.retained EventStream.waiting Histogram.counts InternalMaps._callbacks Lanes._asked
+    JoinAddresses._owned_hosts
     LeaveNotices.pending_probes Membership._failed Membership._full_others Membership._others
     MergeBuffer._waiting Outbox.effects PeerContext.drops Persistence.recovered ProbeOrder._ring
-    ProbeOrder._waiting Prober.outcomes QuotaResumption._asked Reconnect._owned_hosts Rpc.handlers
+    ProbeOrder._waiting Prober.outcomes QuotaResumption._asked Rpc.handlers
     Rumors.waiting ShardRequests._routes Succession._asked TableHashes._buckets Transport.counts
     Vivaldi._residuals Vivaldi._rtt_samples
     """.split()
@@ -130,7 +132,7 @@ def test_every_row_in_the_package_is_checked_once() -> None:
     ("label", "path"),
     [
         ("pending join requests", "reconnect._pending_joins"),
-        ("addresses that responded", "reconnect._responders"),
+        ("addresses that responded", "reconnect.addresses.responders"),
         ("probes recorded for ICMP errors", "icmp_errors._sent"),
         ("members with a rate limit", "dispatcher._rate_limiter._tokens"),
         ("first-contact times", "membership._known_since"),
