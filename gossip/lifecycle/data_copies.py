@@ -71,7 +71,7 @@ class DataCopies:
 
         The log normally keeps all updates that a failed member lacks, and tells their keys.
         """
-        if self._replication.stability.has_log_overflowed():
+        if self._replication.stability.has_log_gaps():
             return self.has_application_data()
         # The keys of the updates that arrived in bulk are in the log's compacted segments.
         segments = (segment.keys.values() for segment in self._store.update_log.compacted.segments)

@@ -67,7 +67,7 @@ class EarlyExpiry:
         stability.truncate(now)
         # The first member removes the names, and every member collects the inherited removals.
         has_work = store.queues.unlogged_keys or (store.hidden.names and membership.is_first())
-        if has_work and not stability.is_waiting(now):
+        if has_work and not stability.waits.poll_any_awaited(now):
             self.replication.request_contexts(now, {other.name for other in membership.others()})
         if delay < MAX_POLL_DELAY_NS:
             self._schedule(delay * 3 // 2, at=now + delay)

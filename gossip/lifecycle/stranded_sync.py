@@ -41,7 +41,7 @@ class StrandedSync:
         # Ending the sync early would be safe, but would leave needless gaps in the causal context.
         if shared.membership.others():
             return
-        if stability.is_waiting(now):
+        if stability.waits.poll_any_awaited(now):
             # The absent members may never return, and they lack the rest of a backup anyway.
             if self._store.extra_contexts and not self.has_partial_data:
                 self._report(now)

@@ -22,10 +22,7 @@ from coterie.crdt.store.formats import STORE
 from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
-from coterie.gossip.wire.messages import (
-    ContextReport,
-    encode,
-)
+from coterie.gossip.wire.messages import ContextReport, encode
 
 from .data_hash import CONTEXT_HASH_BYTES, DataHash, confirms_commit
 from .divergence import DivergenceRepair

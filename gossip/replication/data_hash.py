@@ -21,9 +21,7 @@ from typing import Protocol
 
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.core.context import Span
-from coterie.gossip.wire.messages import (
-    HASH_BYTES,
-)
+from coterie.gossip.wire.messages import HASH_BYTES
 
 CONTEXT_HASH_BYTES = 6
 """Length of the context digest. At a million hashes a day, two different contexts collide once in

@@ -48,7 +48,7 @@ class GarbageBudget:
         self._seen_dots = 0
         """The most updates that any member is known to have had when it stopped."""
         self._is_starting = True
-        self.released: CausalContext | None = None
+        self.released_checkpoint: CausalContext | None = None
         """The updates whose garbage is no longer kept for any absent member."""
 
     def _record(self, _: int) -> dict[str, int]:
@@ -70,7 +70,7 @@ class GarbageBudget:
             if not was_starting:
                 self._spent = {}
                 self._checkpoint = {}
-                self.released = None
+                self.released_checkpoint = None
             return set()
         limit = self._shared.timing.horizon_events
         garbage = self._store.count_garbage()
@@ -98,8 +98,8 @@ class GarbageBudget:
 
     def _renew_checkpoint(self) -> None:
         if self._checkpoint:
-            vector = self._checkpoint.items()
-            self.released = CausalContext((replica, 1, high) for replica, high in vector)
+            from_start = ((replica, 1, high) for replica, high in self._checkpoint.items())
+            self.released_checkpoint = CausalContext(from_start)
         spans = self._store.context.spans()
         self._checkpoint = {replica: high for replica, low, high in spans if low == 1}
         self._spent[CHECKPOINT] = 0

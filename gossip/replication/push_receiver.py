@@ -10,9 +10,7 @@ from __future__ import annotations
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.core.fragment import Fragment, covered_dots
 from coterie.gossip.member import Claim, replica_name
-from coterie.gossip.wire.messages import (
-    Push,
-)
+from coterie.gossip.wire.messages import Push
 
 from .ack_server import AckServer
 from .context_exchange import ContextExchange

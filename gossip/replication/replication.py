@@ -12,6 +12,7 @@ from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.rpc import Rpc
 from coterie.gossip.support.internal_maps import InternalMaps
 
+from .absence_waits import AbsenceWaits
 from .absences import Absences
 from .ack_client import AckClient
 from .ack_server import AckServer
@@ -78,16 +79,9 @@ class Replication:
         # Garbage collection.
         self._pruner = ContextPruner(shared, store)
         self.baselines = attach(Baselines(shared, store))
+        self._waits = AbsenceWaits(shared, expected, absences, notices, budget)
         self.stability = Stability(
-            shared,
-            store,
-            self.progress,
-            reconnect,
-            expected,
-            absences,
-            notices,
-            budget,
-            self._on_log_truncated,
+            shared, store, self.progress, reconnect, self._waits, self._on_log_truncated
         )
         self.name_expiry = NameExpiry(shared, store, maps, entry_expiry, self._is_catching_up)
 
@@ -218,7 +212,7 @@ class Replication:
         others = self._membership.others()
         is_complete = all(self.progress.has(each.name, context, Durability.SEEN) for each in others)
         # During an erasure, stability does not wait for a failed observer, which may still run.
-        is_any_absent = self.stability.is_waiting(now) or self.stability.failed_observers()
+        is_any_absent = self._waits.poll_any_awaited(now) or bool(self._waits.failed_observers())
         return is_complete and not is_any_absent
 
     def request_contexts(self, now: int, names: Collection[str] | None = None) -> None:

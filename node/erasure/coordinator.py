@@ -271,7 +271,7 @@ def _missing_members(
     stability = peer.components.replication.stability
     # Start with the absent members that may have the data: failed members, members for which
     # tombstones are kept, and members that may have sharded entries. Running members follow below.
-    names = {*roster.with_data_in_memory(), *stability.awaited(node.now()), *uncleared}
+    names = {*roster.with_data_in_memory(), *stability.waits.poll_awaited(node.now()), *uncleared}
     names -= running.keys()
     # For an absent member with a directory, only the state of that directory matters.
     names -= {directory.name for directory in directories}

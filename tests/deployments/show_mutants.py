@@ -83,9 +83,10 @@ HISTORY_MUTANTS = {
     ),
     # Long logs and eviction.
     "overwrites-end-the-wait": Bug(
-        "gossip.replication.stability:Stability._end_exhausted_waits",
-        "self._budget.charge(names)",
-        "list(names) * (self._log_length() >= self._timing.horizon_events)",
+        "gossip.replication.absence_waits:AbsenceWaits.end_exhausted",
+        "self.budget.charge(names)",
+        "list(names) * (sum(map(len, self.budget._store.log.values()))"
+        " >= self._shared.timing.horizon_events)",
     ),
     "overwrites-end-the-wait-of-shards": Bug(
         "gossip.sharding.expiry:ShardExpiry._limit_tombstones",
@@ -174,7 +175,7 @@ SCENARIO_MUTANTS = {
         ),
         "stable-without-absent-disks": Bug(
             "gossip.replication.stability:Stability._stable_context",
-            "self._absences.awaited()",
+            "self.waits.absences.awaited()",
             "[]",
         ),
         "shards-purge-despite-absent-members": Bug(
@@ -186,9 +187,9 @@ SCENARIO_MUTANTS = {
             "progress.reported",
         ),
         "absences-share-one-budget": Bug(
-            "gossip.replication.stability:Stability._end_exhausted_waits",
-            "self._budget.charge(names)",
-            "self._budget.charge(names) and list(names)",
+            "gossip.replication.absence_waits:AbsenceWaits.end_exhausted",
+            "self.budget.charge(names)",
+            "self.budget.charge(names) and list(names)",
         ),
     },
     "expiries": {

@@ -74,7 +74,9 @@ def test_leaver_with_a_disk_sends_few_requests_and_holds_back_no_tombstone():
     assert len(asked) < 2 * MEMBERS
     del others[0].map("entries")["key"]
     net.until(lambda: all(peer.map("entries").residue == 0 for peer in others), 120)
-    assert not any(peer.components.replication.stability.awaited(net.now) for peer in others)
+    assert not any(
+        peer.components.replication.stability.waits.poll_awaited(net.now) for peer in others
+    )
 
 
 @pytest.mark.slow

@@ -236,5 +236,5 @@ def test_notice_may_expire_during_a_truncation(monkeypatch, reads):
     sim.run(1.0)
     node.map("m")["k"] = "written"
     sim.run(30.0)
-    assert stability.awaited(node._clock) == []
+    assert stability.waits.poll_awaited(node._clock) == []
     assert not node._peer().store.log
