@@ -58,7 +58,7 @@ class OrphanedRights:
         self._heirs = heirs
         self._adopt = adopt
         self._recipient = recipient
-        self.scan: Iterator[BoundedCounter | None] | None = None
+        self._scan: Iterator[BoundedCounter | None] | None = None
         """The values that the scan has yet to visit, or None if no scan is running. The iterator
         yields None for a value of another type, which also counts toward the size of a slice.
         """
@@ -98,17 +98,31 @@ class OrphanedRights:
             for index, counter in enumerate(self._store.values_of_type(BoundedCounter))
         )
 
-    def extend_scope(self, names: Iterable[str] | None) -> None:
-        """Make the scan take the rights in the values `names`, or in all values for None."""
+    @property
+    def is_scanning(self) -> bool:
+        return self._scan is not None
+
+    def start_scan(self, names: Iterable[str] | None) -> None:
+        """Begin to take the rights in the values `names`, or in all values for None.
+
+        A running scan starts over, and then covers both its own values and `names`.
+        """
+        self._scan = self._store.values_of_type(BoundedCounter)
         if names is None:
             self._covers_all = True
         else:
             self._prefixes += tuple(encode_component(encode_key(name)) for name in names)
 
+    def stop_scan(self) -> None:
+        """End the scan and forget its scope, or a later partial restore would take other rights."""
+        self._scan = None
+        self._prefixes = ()
+        self._covers_all = False
+
     def run_pending(self, now: int) -> None:
         """Scan the next slice of values, unless the pause after the previous slice still lasts."""
         store = self._store
-        if self.scan is None or store.frozen or "pause" in self._timers:
+        if self._scan is None or store.frozen or "pause" in self._timers:
             return
         # A suspended batch may still be rolled back, with all that the scan would write. The scan
         # also needs the keys in order, and sorting them all at once would take too long. While many
@@ -117,16 +131,14 @@ class OrphanedRights:
             # An expired counter is hidden. If the restore has extended its deadline, the counter
             # stays hidden until the store applies the new deadline, and the scan would miss it.
             store.apply_deadlines(list(filter(store.hidden.has_pending_keys, store.hidden.names)))
-            counters = list(islice(self.scan, MAX_SCANNED_VALUES_PER_SLICE))
+            counters = list(islice(self._scan, MAX_SCANNED_VALUES_PER_SLICE))
             with store.unlimited():
                 for counter in counters:
                     if counter is not None:
                         self._take_rights(counter)
                         self._cover_deficits_from_own_rights(counter)
             if len(counters) < MAX_SCANNED_VALUES_PER_SLICE:
-                self.scan = None
-                self._prefixes = ()
-                self._covers_all = False
+                self.stop_scan()
                 return
         self._timers.set("pause", now + SCAN_INTERVAL_NS, self.run_pending)
 
