@@ -214,8 +214,6 @@ async def play(seed, directory):
             await history.check(primary, names)
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 40))]
-)
+@pytest.mark.parametrize("seed", few(range(40), 2))
 def test_members_and_watches_agree_with_the_model(seed, tmp_path):
     run(play, seed, tmp_path, seed=seed)

@@ -13,6 +13,7 @@ from coterie.crdt.core.clock import MAX_TIMESTAMP
 from coterie.node import BlockingNode, Config, internal_api
 from coterie.node.erasure import participant
 from coterie.sim.app import SimulatedCluster
+from tests.marks import few
 from tests.node.directories import files_with
 from tests.node.sharded_cluster import on_peer
 from tests.node.simulated import ready, simulated
@@ -117,7 +118,7 @@ def test_names_in_old_idempotency_records_of_an_unused_directory_are_erased(tmp_
         assert not files_with(tmp_path, ANN)
 
 
-@pytest.mark.parametrize("prefix", [False, True])
+@pytest.mark.parametrize("prefix", few([True, False]))
 @simulated
 async def test_sharded_write_during_an_erasure_blocks_no_later_erasure(prefix):
     async with SimulatedCluster(3) as cluster:
