@@ -13,6 +13,7 @@ import trio
 
 from coterie.node import ElementAdded, ElementRemoved, EntryDeleted, EntryPut, Snapshot
 from coterie.sim.app import SimulatedCluster, run
+from tests.marks import few
 
 NAMES = ["cart", "carts", "visits"]
 KINDS = ["map", "set", "ormap", "register", "mvregister", "flag", "counter", "counter", "bounded"]

@@ -38,6 +38,7 @@ def test_repeated_malformed_messages_are_logged_once(warnings, malformed):
         assert warnings.count(("malformed", puppet.name)) == (number >= 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_join", [False, True])
 @pytest.mark.parametrize("position", [0, 20])
 def test_unsendable_key_is_logged_and_holds_up_no_other(warnings, monkeypatch, position, is_join):

@@ -56,6 +56,7 @@ def transfer(sources, targets=None):
     return sizes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "shards",
     [
@@ -97,6 +98,7 @@ def test_split_transfers_have_the_same_result_as_whole_transfers(steps):
     assert run(0) == run(MIB)
 
 
+@pytest.mark.slow
 def test_shard_with_a_gap_for_each_of_many_keys_is_transferred():
     writer = new_shard("writer")
     source = new_shard()
@@ -133,6 +135,7 @@ def test_reads_and_listings_send_a_large_value_alone():
         assert (list(dict(page.entries)), page.has_more) == ([key], not after)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_leaving", [False, True])
 def test_shard_that_cannot_move_holds_up_no_other(monkeypatch, is_leaving):
     cluster = populated_cluster(1, entries=100)
