@@ -21,7 +21,7 @@ def embedded(agent_packages):
     application = f"values-{token_hex(4)}"
     with BlockingNode(Config.local(application, max_value="1 KiB", max_key=100)) as node:
         attach(node)
-        assert run("--application", application, "wait", "--for", "ready", "--timeout=30") == 0
+        assert run("--application", application, "wait", "--for", "ready") == 0
         yield node, find_socket(application)
 
 
