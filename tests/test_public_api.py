@@ -1,6 +1,7 @@
 """The public API never shrinks, and the names of earlier releases keep working."""
 
 import inspect
+from unittest import mock
 
 import pytest
 
@@ -64,6 +65,15 @@ def test_comparison_accepts_only_changes_that_keep_calls_working(new, is_compati
     old_api = {"coterie.f": "(a, b=, *, c)"}
     new_api = {} if new is None else {"coterie.f": new}
     assert (public_api.incompatibilities(old_api, new_api) == []) is is_compatible
+
+
+def test_former_field_of_a_peer_can_be_patched():
+    peer = VirtualNetwork().peer("n0")
+    roster = peer.components.roster
+    with mock.patch.object(peer, "roster", "patched"):
+        assert peer.roster == "patched"
+        assert peer.components.roster is roster
+    assert peer.roster is roster
 
 
 def test_every_alias_belongs_to_a_class_and_leads_to_a_member():

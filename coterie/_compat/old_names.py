@@ -349,6 +349,8 @@ def _alias(cls: type, target: str) -> object:
     lookup = attrgetter(target.removesuffix("()"))
     if target.endswith("()"):
         return lambda self: lookup(self)()
+    if target.startswith("components."):
+        return _FormerField(lookup)
     member = getattr_static(cls, target, property())
     # The aliases look up the method for each call, because a subclass may override it.
     if iscoroutinefunction(member):
@@ -364,6 +366,20 @@ def _alias(cls: type, target: str) -> object:
         *path, name = target.split(".")
         return property(lookup, lambda self, new: setattr(reduce(getattr, path, self), name, new))
     return _ClassAttribute(target)
+
+
+class _FormerField:
+    """Supplies a component that was once a field of `Peer`.
+
+    The class has no `__set__`, so an assignment creates a field again, as it did in the release. A
+    property would replace the component itself, and `mock.patch.object` could not restore it.
+    """
+
+    def __init__(self, lookup: Callable[[object], object]) -> None:
+        self._lookup = lookup
+
+    def __get__(self, instance: object, cls: type) -> object:
+        return self if instance is None else self._lookup(instance)
 
 
 class _ClassAttribute:
