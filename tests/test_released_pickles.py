@@ -18,7 +18,10 @@ from coterie.crdt import CausalContext, HybridClock, PNCounter, Replicated
 from coterie.gossip import Timing
 from tests.released_pickles import UPDATES, describe
 
-RELEASES = sorted(Path(__file__).with_name("vectors").glob("pickles/*.json"))
+RELEASES = sorted(
+    Path(__file__).with_name("vectors").glob("pickles/*.json"),
+    key=lambda path: [int(part) for part in path.stem.split(".")],
+)
 
 
 class Unpickler(pickle.Unpickler):
