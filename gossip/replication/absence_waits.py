@@ -137,7 +137,7 @@ class AbsenceWaits:
         if wait is None or version > wait.version:
             wait = Wait(version, now)
         # A member of unknown version may have been missing since before this process started. That
-        # time counts only once this member is ready, and can tell if the member has been back.
+        # time counts only once this member has caught up, and can tell if the member was back.
         if version == UNKNOWN_VERSION and self._shared.has_caught_up:
             wait.since = self._membership.missing_since.get(name, wait.since)
         return wait
