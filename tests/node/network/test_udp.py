@@ -11,13 +11,13 @@ import pytest
 import trio
 
 from coterie.gossip import Address
+from coterie.gossip.member import canonical_ip
 from coterie.node import Config, ConfigError, MemberFailed, Node
 from coterie.node.driver import turns
 from coterie.node.network import udp
 from coterie.node.network.udp import (
     bind,
     can_send,
-    canonical_ip,
     choose_advertised_host,
     is_local,
     source_address_for,
