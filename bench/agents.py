@@ -50,13 +50,10 @@ class Server(NamedTuple):
 
 
 class Agent:
-    """A running agent: its process, its log, and the secret of its cluster."""
+    """A running agent: its process and its log."""
 
-    def __init__(
-        self, name: str, process: subprocess.Popen[bytes], log_path: Path, secret: str
-    ) -> None:
+    def __init__(self, name: str, process: subprocess.Popen[bytes], log_path: Path) -> None:
         self.name = name
-        self.secret = secret.encode("ascii")
         self.pid = process.pid
         self.log_path = log_path
         self.log = AgentLog(log_path)
@@ -171,7 +168,7 @@ class Agents(ExitStack):
                 process = subprocess.Popen([*self._command, *argv], stderr=log)
             else:
                 process = spawn_agent(log, *argv)
-        agent = Agent(name, process, path, self.secret)
+        agent = Agent(name, process, path)
         self.callback(agent.kill)
         self.running.append(agent)
         return agent
