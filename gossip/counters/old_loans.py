@@ -14,13 +14,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from itertools import islice
 
-from coterie.crdt import BoundedCounter, Store
+from coterie.crdt import BoundedCounter
 from coterie.crdt.types.bounded_counter import balance_of_row
 from coterie.crdt.types.bounded_rows import read_old_loans
-from coterie.gossip.counters.heirs import Heirs, Will
-from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.counters.heirs import RightsJob, Will
 from coterie.gossip.timing import MILLISECOND
 
 OWNER_SUFFIX = " owner"
@@ -33,16 +33,12 @@ MAX_COUNTERS_PER_SLICE = 32
 POLL_INTERVAL_NS = 10 * MILLISECOND
 
 
-class OldLoans:
+@dataclass(eq=False)
+class OldLoans(RightsJob):
     """Converts the old loans that this process holds."""
 
-    def __init__(self, shared: PeerContext, store: Store, heirs: Heirs) -> None:
-        self._timers = shared.timers.scope(OldLoans)
-        self._work = shared.work
-        self._store = store
-        self._heirs = heirs
-        self._held_elsewhere: dict[bytes, None] = {}
-        """The prefixes of the counters in which other processes hold old loans."""
+    _held_elsewhere: dict[bytes, None] = field(default_factory=dict)
+    """The prefixes of the counters in which other processes hold old loans."""
 
     def on_custody_changed(self) -> None:
         self._store.queues.old_loans.update(self._held_elsewhere)

@@ -4,7 +4,7 @@ Rights are orphaned if the chain of heirs from their row ends at no member. This
 process crashes and never returns, or when a backup is restored into a new cluster. Only the
 counters still know such replicas, so `force-leave` and a restore scan the counters, in slices.
 
-A scan of all counters adopts the holders (see `rights.py`). If a later backup shows that a holder
+A scan of all counters adopts the holders (`adoptions.py`). If a later backup shows that a holder
 had sold more, the heir's rights then fall at once, whichever member restores that backup. But an
 adoption applies to every counter, so a restore of only some values transfers the rights instead.
 
@@ -15,16 +15,17 @@ to -60. The scan covers such deficits, or this member could sell the same 60 aga
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from itertools import islice
 
-from coterie.crdt import BoundedCounter, Store
+from coterie.crdt import BoundedCounter
 from coterie.crdt.core.keys import encode_component, encode_key
 from coterie.crdt.types.bounded_counter import hand_over, is_stored_under, rights_by_holder
-from coterie.gossip.counters.heirs import Heirs
+from coterie.gossip.counters.adoptions import Adoptions
+from coterie.gossip.counters.heirs import RightsJob
 from coterie.gossip.counters.old_loans import finish_old_returns
 from coterie.gossip.member import State, replica_name
-from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND
 
 MAX_SCANNED_VALUES_PER_SLICE = 64
@@ -36,36 +37,19 @@ MAX_BLOCKING_SCAN_VALUES = 4096
 """Maximum number of values to scan when the result is needed immediately."""
 
 
-class OrphanedRights:
-    """Reports the orphaned rights of a counter, and runs the scan that takes them.
+@dataclass(eq=False)
+class OrphanedRights(RightsJob):
+    """Reports the orphaned rights of a counter, and runs the scan that takes them."""
 
-    Args:
-        adopt: Adopts replicas, and writes their records before it returns.
-        recipient: Returns the replica that gets the rights: this one, unless it is an observer's.
+    _adoptions: Adoptions
+    _scan: Iterator[BoundedCounter | None] | None = None
+    """The values that the scan has yet to visit, or None if no scan is running. The iterator
+    yields None for a value of another type, which also counts toward the size of a slice.
     """
-
-    def __init__(
-        self,
-        shared: PeerContext,
-        store: Store,
-        heirs: Heirs,
-        adopt: Callable[[list[str]], None],
-        recipient: Callable[[], str],
-    ) -> None:
-        self._membership = shared.membership
-        self._timers = shared.timers.scope(OrphanedRights)
-        self._store = store
-        self._heirs = heirs
-        self._adopt = adopt
-        self._recipient = recipient
-        self._scan: Iterator[BoundedCounter | None] | None = None
-        """The values that the scan has yet to visit, or None if no scan is running. The iterator
-        yields None for a value of another type, which also counts toward the size of a slice.
-        """
-        self._covers_all = False
-        """Whether the scan takes the rights in all counters, and not only under `_prefixes`."""
-        self._prefixes: tuple[bytes, ...] = ()
-        """The key prefixes of the values that a partial restore has written."""
+    _covers_all: bool = False
+    """Whether the scan takes the rights in all counters, and not only under `_prefixes`."""
+    _prefixes: tuple[bytes, ...] = ()
+    """The key prefixes of the values that a partial restore has written."""
 
     def rights_in(self, counter: BoundedCounter) -> dict[str, int]:
         """Return the orphaned rights in `counter`, sorted by their holder."""
@@ -146,16 +130,22 @@ class OrphanedRights:
         """Take the orphaned rights in `counter`, if the scope of the scan includes it."""
         if not self._covers_all and not is_stored_under(counter, self._prefixes):
             return
+        # A process of release 0.8.0 may have exited after it promised to return rights, but before
+        # it sent them. Those rights go to the promised recipient, and are not for the scan to take.
         finish_old_returns(counter, self._is_orphaned)
         self._cover_deficits_from_orphans(counter)
         if self._covers_all:
             # Unlike a transfer, an adoption lets the loans among these rights return.
-            self._adopt([self._heirs.last_heir_of(holder) for holder in self.rights_in(counter)])
-        # Transfer what is still orphaned. An observer then passes on as much as it has gained.
+            for holder in self.rights_in(counter):
+                self._adoptions.adopt_presumed_dead(self._heirs.last_heir_of(holder))
+            self._adoptions.write_records()
+        # Transfer what is still orphaned. After a partial restore, that is everything.
         previous = counter.rights
         for holder in self.rights_in(counter):
             hand_over(counter, holder, counter.replica)
-        hand_over(counter, counter.replica, self._recipient(), limit=counter.rights - previous)
+        # An observer passes on what it has gained. Any other member is its own recipient.
+        gained = counter.rights - previous
+        hand_over(counter, counter.replica, self._adoptions.recipient(), limit=gained)
 
     def _cover_deficits_from_orphans(self, counter: BoundedCounter) -> None:
         """Cover deficits before any rights are taken, because those rights include what was spent.
@@ -164,12 +154,14 @@ class OrphanedRights:
         """
         for overspent in self._deficits_in(counter):
             for holder in self.rights_in(counter):
+                # The transfer from the previous holder has reduced the deficit, so read it again.
                 deficit = self._deficits_in(counter).get(overspent, 0)
                 hand_over(counter, holder, overspent, limit=deficit)
 
     def _cover_deficits_from_own_rights(self, counter: BoundedCounter) -> None:
         """Give up this member's rights for the deficits that orphaned rights cannot cover."""
         for overspent in self._deficits_in(counter):
+            # The previous transfer has changed the balances, so read them again.
             deficits = self._deficits_in(counter)
             uncovered = sum(deficits.values()) - sum(self.rights_in(counter).values())
             if uncovered > 0 and counter.rights:

@@ -94,7 +94,8 @@ class ComponentRunner:
         # The store cannot schedule work itself, so look at what it has recorded.
         if store.queues.changed_internal_keys:
             work.add("internal maps")
-        if store.queues.has_seen_rights and (store.queues.old_loans or components.rights.adopted):
+        adoptions = components.rights.adoptions
+        if store.queues.has_seen_rights and (store.queues.old_loans or adoptions.queued):
             work.add("rights")
         if store.queues.unchecked_keys or components.lanes.writer.unchecked_parts:
             work.add("lanes")

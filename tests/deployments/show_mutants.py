@@ -292,8 +292,8 @@ SCENARIO_MUTANTS = {
         ),
         "holder-spends-claimed-rights": Bug(
             "gossip.counters.heirs:Heirs.read",
-            "self.pending[replica] = will",
-            "self.pending[replica] = will; self._heirs[replica] = heir",
+            "self.pending_wills[replica] = will",
+            "self.pending_wills[replica] = will; self._heirs[replica] = heir",
         ),
         "first-sale-rewrites-the-inherited-row": Bug(
             "crdt.types.bounded_counter:BoundedCounter._move", "== [name]", "is None"

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from coterie.gossip.counters.rights import CounterRights
+from coterie.gossip.counters.adoptions import Adoptions
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import Outcome, run_plan
 from tests.sim import broken_data
@@ -115,7 +115,7 @@ def test_horizon_does_not_excuse_stranding_saved_increments(monkeypatch):
     # With this seed, the final check does not cut off the heir.
     plan = Plan(nodes=3, seconds=60.0, seed=1, settle=30.0, timing={"horizon": 20}, steps=steps)
     assert invariants(run_plan(plan)) == set()
-    monkeypatch.setattr(CounterRights, "adopt", lambda self, replicas: None)
+    monkeypatch.setattr(Adoptions, "adopt", lambda self, replicas: None)
     outcome = run_plan(plan)
     assert invariants(outcome) == {"rights"}
     assert "5 rights of visitors are stranded" in str(outcome.violations[0])
