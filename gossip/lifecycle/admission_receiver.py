@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from coterie.crdt import CausalContext, CrdtError, Store
 from coterie.gossip.member import LEFT, Claim, Origin
 from coterie.gossip.members.reconnect import Reconnect
@@ -29,40 +31,25 @@ from .search import Search
 from .seed_wait import SeedWait
 
 
+@dataclass(eq=False, repr=False)
 class AdmissionReceiver:
     """Records what the other members report to this member until it is ready."""
 
-    def __init__(
-        self,
-        shared: PeerContext,
-        *,
-        store: Store,
-        replication: Replication,
-        reconnect: Reconnect,
-        requests: AdmissionRequests,
-        announced: AnnouncedData,
-        seed_wait: SeedWait,
-        search: Search,
-        local_sources: LocalSources,
-        missing_members: MissingMembers,
-        cluster_data: ClusterData,
-        renames_on_conflict: bool,
-    ) -> None:
-        self._shared = shared
-        self._membership = shared.membership
-        self._outbox = shared.outbox
-        self._warnings = shared.warnings
-        self._store = store
-        self._replication = replication
-        self._reconnect = reconnect
-        self._requests = requests
-        self._announced = announced
-        self._seed_wait = seed_wait
-        self._search = search
-        self._local_sources = local_sources
-        self._missing_members = missing_members
-        self._cluster_data = cluster_data
-        self._renames_on_conflict = renames_on_conflict
+    shared: PeerContext
+    store: Store
+    replication: Replication
+    reconnect: Reconnect
+    requests: AdmissionRequests
+    announced: AnnouncedData
+    seed_wait: SeedWait
+    search: Search
+    local_sources: LocalSources
+    missing_members: MissingMembers
+    cluster_data: ClusterData
+    renames_on_conflict: bool
+
+    def __post_init__(self) -> None:
+        self._membership = self.shared.membership
         self.count = 0
         """The number of admissions so far, each of which may change the announced data."""
         self.searching_members: dict[str, None] = {}
@@ -83,11 +70,11 @@ class AdmissionReceiver:
     ) -> None:
         """Process the response to any earlier admission request, however late it arrives."""
         listed = self._membership.get(sender)
-        if self._shared.has_caught_up or listed is None or listed.epoch != epoch:
+        if self.shared.has_caught_up or listed is None or listed.epoch != epoch:
             return
         if listed.state is LEFT:
             return
-        self._requests.on_response(listed, relay)
+        self.requests.on_response(listed, relay)
         if admission.status not in ADMITTED_STATUSES:
             if listed.state.running:
                 self._on_rejection(admission.status, listed, now)
@@ -97,11 +84,11 @@ class AdmissionReceiver:
             return
         # `ReadinessCheck` evaluates later, because the datagram may announce more members.
         self.count += 1
-        if not self._requests.has_admitted(listed):
-            self._announced.announce(listed, context, now)
-        if self._local_sources.unresponsive:
-            addresses = self._reconnect.addresses.leading_to(sender)
-            self._local_sources.discard([listed.address, *addresses])
+        if not self.requests.has_admitted(listed):
+            self.announced.announce(listed, context, now)
+        if self.local_sources.unresponsive:
+            addresses = self.reconnect.addresses.leading_to(sender)
+            self.local_sources.discard([listed.address, *addresses])
         # The data of a failed member is awaited, but it must admit this member again on recovery.
         if listed.state.running:
             self._on_admitted(admission, listed, context, now)
@@ -114,32 +101,32 @@ class AdmissionReceiver:
         is_from_cluster = admission.status == AdmissionStatus.ADMITTED and not sender.is_observer
         is_sender_ready = is_from_cluster and admission.state == ResponderState.READY
         sender_state = ResponderState.READY if is_sender_ready else ResponderState.STARTING
-        if is_sender_ready and not self._announced.is_from_ready_member(sender):
+        if is_sender_ready and not self.announced.is_from_ready_member(sender):
             # The sender may have had no data yet when it first admitted this member.
-            self._announced.announce(sender, context, now)
-            self._cluster_data.add_goal(sender.name, context)
+            self.announced.announce(sender, context, now)
+            self.cluster_data.add_goal(sender.name, context)
         if is_sender_ready:
-            self._search.failed_member = None
-        self._search.on_report(sender.name, admission.search)
+            self.search.failed_member = None
+        self.search.on_report(sender.name, admission.search)
         if admission.search:
             self.searching_members[sender.name] = None
         # A sender that is starting too names the updates for which it is waiting itself.
         awaited = self._decode_context(admission.awaited) if admission.awaited else None
-        self._announced.on_response(sender, context, sender_state, awaited, now)
+        self.announced.on_response(sender, context, sender_state, awaited, now)
         # Ask an observer for the failed members only if there is no full member to ask.
         if not sender.is_observer or not self._membership.full_others():
-            self._missing_members.fetch(sender, admission.missing_hash, now)
+            self.missing_members.fetch(sender, admission.missing_hash, now)
         if admission.state == ResponderState.POSSIBLE_SEED:
             # The sender may be the restarted seed of a cluster that has yet to find it.
-            self._seed_wait.on_admitted_by_possible_seed(now)
-        self._requests.on_admitted(sender)
+            self.seed_wait.on_admitted_by_possible_seed(now)
+        self.requests.on_admitted(sender)
         # A starting sender may not have noticed yet that the awaited member has failed.
-        may_be_premature = self._search.failed_member is not None
-        if is_from_cluster and self._seed_wait.is_waiting and not may_be_premature:
+        may_be_premature = self.search.failed_member is not None
+        if is_from_cluster and self.seed_wait.is_waiting and not may_be_premature:
             if len(self._membership.full_others()) > MAX_CLAIMS_PER_ADMISSION:
                 # The admission may not have named all members, so start a table sync.
-                self._outbox.send_message(sender, Buckets(self._membership.bucket_hashes()))
-            self._seed_wait.finish()
+                self.shared.outbox.send_message(sender, Buckets(self._membership.bucket_hashes()))
+            self.seed_wait.finish()
 
     def _on_rejection(self, code: int, sender: Claim, now: int) -> None:
         try:
@@ -147,14 +134,14 @@ class AdmissionReceiver:
         except ValueError:
             # A later protocol version may define more statuses.
             status = AdmissionStatus.UNKNOWN
-        self._requests.set_rejection(sender.name, status)
+        self.requests.set_rejection(sender.name, status)
         # `DEPARTED`: the sender lists this member as failed or left, so its probes do not arrive.
         # However, a member that leaves before it is ready is rightly listed as left.
         # `OUTRANKED`: the sender knows another process or a higher epoch for this member's name.
         if status is AdmissionStatus.DEPARTED and self._membership.me.state is not LEFT:
             self.warn_unreachable(sender.name, now)
-        elif status is AdmissionStatus.OUTRANKED and not self._renames_on_conflict:
-            self._warnings.warn("not admitted", now, sender.address, sender.name)
+        elif status is AdmissionStatus.OUTRANKED and not self.renames_on_conflict:
+            self.shared.warnings.warn("not admitted", now, sender.address, sender.name)
 
     def _receive_context(
         self, admission: Admission, sender: Claim, now: int, *, is_direct: bool
@@ -164,21 +151,21 @@ class AdmissionReceiver:
         Return None if the context was evicted from the cache. The next request fetches it again.
         """
         if not admission.context:
-            return self._requests.cached_context(admission.context_hash)
+            return self.requests.cached_context(admission.context_hash)
         if is_direct:
-            context = self._replication.receive_context(
+            context = self.replication.receive_context(
                 sender.name, sender.epoch, admission.context, now
             )
         else:
             # Do not start a pull from a member that cannot be reached.
             context = self._decode_context(admission.context)
-        self._requests.cache_context(admission.context_hash, context)
+        self.requests.cache_context(admission.context_hash, context)
         return context
 
     def _decode_context(self, data: bytes) -> CausalContext:
         # The dispatcher has already fetched any baseline that the admission's context refers to.
         try:
-            return self._store.decode(data).known
+            return self.store.decode(data).known
         except CrdtError:
             raise Dropped("malformed") from None
 
@@ -188,4 +175,4 @@ class AdmissionReceiver:
         Probes can still succeed, because acks go to the source address of the probe, whereas
         admissions go to the advertised address.
         """
-        self._warnings.warn("address unreachable", now, self._membership.me.address, name)
+        self.shared.warnings.warn("address unreachable", now, self._membership.me.address, name)

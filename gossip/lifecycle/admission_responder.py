@@ -8,6 +8,7 @@ regular admission. It also tells the waiting members when the state of its searc
 from __future__ import annotations
 
 from collections.abc import Collection, Container
+from dataclasses import dataclass
 from enum import IntEnum
 from heapq import nsmallest
 
@@ -61,31 +62,21 @@ class AdmissionStatus(IntEnum):
 ADMITTED_STATUSES = (AdmissionStatus.ADMITTED, AdmissionStatus.ADMITTED_EARLY)
 
 
+@dataclass(eq=False, repr=False)
 class AdmissionResponder:
     """Tells other members whether this member lists them, and which data it has."""
 
-    def __init__(
-        self,
-        shared: PeerContext,
-        *,
-        store: Store,
-        replication: Replication,
-        reconnect: Reconnect,
-        seed_wait: SeedWait,
-        search: Search,
-        announced: AnnouncedData,
-        missing_members: MissingMembers,
-    ) -> None:
-        self._shared = shared
-        self._membership = shared.membership
-        self._outbox = shared.outbox
-        self._store = store
-        self._replication = replication
-        self._reconnect = reconnect
-        self._seed_wait = seed_wait
-        self._search = search
-        self._announced = announced
-        self._missing_members = missing_members
+    shared: PeerContext
+    store: Store
+    replication: Replication
+    reconnect: Reconnect
+    seed_wait: SeedWait
+    search: Search
+    announced: AnnouncedData
+    missing_members: MissingMembers
+
+    def __post_init__(self) -> None:
+        self._membership = self.shared.membership
         self._admitted_early: dict[str, bytes] = {}
         """The members that may be waiting for this member, each with the context hash that it was
         sent. Empty once this member awaits nothing.
@@ -95,11 +86,11 @@ class AdmissionResponder:
 
     @property
     def _is_early(self) -> bool:
-        return self._seed_wait.is_waiting or self._search.failed_member is not None
+        return self.seed_wait.is_waiting or self.search.failed_member is not None
 
     @property
     def _awaits_anything(self) -> bool:
-        return self._is_early or self._search.state is not SearchState.IDLE
+        return self._is_early or self.search.state is not SearchState.IDLE
 
     def on_request(self, request: AdmissionRequest, origin: Origin, _: int) -> None:
         """Respond with the requester's admission status and the local causal context."""
@@ -107,10 +98,10 @@ class AdmissionResponder:
         status = self._status_of(listed, origin.epoch)
         admission = self._build_admission(status, request.known_hash)
         if listed is None:
-            self._outbox.send_message(origin.reply_to, admission)
+            self.shared.outbox.send_message(origin.reply_to, admission)
         elif status not in ADMITTED_STATUSES:
             # Include the claim, so the requester can refute it or rename itself.
-            self._outbox.send_with_claim(origin.reply_to, listed, admission)
+            self.shared.outbox.send_with_claim(origin.reply_to, listed, admission)
         else:
             frames = []
             if self._awaits_anything:
@@ -119,7 +110,7 @@ class AdmissionResponder:
                 frames = self._claims_for_release([listed.name])
             # Respond to the advertised address, so a replayed request cannot direct a large
             # response at a third party.
-            self._outbox.send_message(listed, admission, *frames)
+            self.shared.outbox.send_message(listed, admission, *frames)
 
     def on_indirect_request(self, request: IndirectAdmissionRequest, sender: str) -> None:
         """Respond to `request` through the relay `sender`."""
@@ -135,7 +126,7 @@ class AdmissionResponder:
             response = IndirectAdmission._make(
                 (requester, epoch, me.name, me.epoch, *fields, search)
             )
-            self._outbox.send_message(relay, response)
+            self.shared.outbox.send_message(relay, response)
 
     def _status_of(self, listed: Claim | None, epoch: int) -> AdmissionStatus:
         """Return the status of a requester that runs in `epoch` and is listed as `listed`."""
@@ -149,15 +140,15 @@ class AdmissionResponder:
 
     def _build_admission(self, status: AdmissionStatus, known_hash: bytes) -> Admission:
         """Build the response for a requester that has the causal context with `known_hash`."""
-        context_hash = self._replication.hash()
+        context_hash = self.replication.hash()
         if status not in ADMITTED_STATUSES:
             return Admission(int(status), context_hash, b"")
-        context = b"" if known_hash == context_hash else self._store.summary()
-        state = ResponderState.READY if self._shared.has_caught_up else ResponderState.STARTING
-        if self._seed_wait.state is WaitState.POSSIBLE_SEED:
+        context = b"" if known_hash == context_hash else self.store.summary()
+        state = ResponderState.READY if self.shared.has_caught_up else ResponderState.STARTING
+        if self.seed_wait.state is WaitState.POSSIBLE_SEED:
             state = ResponderState.POSSIBLE_SEED
         # The requester must also wait for the data that this member is still waiting for.
-        dots = self._announced.awaited()
+        dots = self.announced.awaited()
         awaited = encode(STORE, Fragment({}, dots)) if dots else b""
         return Admission(
             int(status),
@@ -165,8 +156,8 @@ class AdmissionResponder:
             context,
             int(state),
             awaited,
-            self._missing_members.hash(),
-            int(self._search.state),
+            self.missing_members.hash(),
+            int(self.search.state),
         )
 
     def forget(self, name: str) -> None:
@@ -175,7 +166,7 @@ class AdmissionResponder:
 
     def report_progress(self) -> None:
         """Admit the waiting members again if the seed wait or the search has made progress."""
-        progress = (self._is_early, self._search.state)
+        progress = (self._is_early, self.search.state)
         if progress != self._reported:
             self._reported = progress
             self.admit_again(self._admitted_early)
@@ -190,7 +181,7 @@ class AdmissionResponder:
             if listed is not None and listed.state.running:
                 status = self._status_of(listed, listed.epoch)
                 admission = self._build_admission(status, self._admitted_early.get(name, b""))
-                self._outbox.send_message(listed, admission, *frames)
+                self.shared.outbox.send_message(listed, admission, *frames)
 
     def _claims_for_release(self, released: Container[str]) -> list[bytes]:
         """Return the frames that accompany an admission which ends the wait of `released` members.
@@ -202,9 +193,9 @@ class AdmissionResponder:
         may be. A chain of new members thus learns of a silent address at its far end.
         """
         urgent: set[str] = set()
-        if self._search.phase is not Phase.ENDED:
-            urgent.update(self._search.reports)
-            urgent.update(seed.name for seed in self._reconnect.addresses.running_seeds())
+        if self.search.phase is not Phase.ENDED:
+            urgent.update(self.search.reports)
+            urgent.update(seed.name for seed in self.reconnect.addresses.running_seeds())
         others = [
             other
             for other in self._membership.full_others()
