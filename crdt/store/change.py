@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from coterie.crdt.core.context import CausalContext, Span
@@ -16,7 +16,7 @@ class StoreChange(Change):
     """A planned update to the tables of a store, which is applied atomically."""
 
     removals: dict[bytes, Entry] = field(default_factory=dict)
-    """The removals to retain next to the live writes, by key."""
+    """The new contents of `Store.removals` for the changed keys."""
     new_dots: dict[bytes, Sequence[Span]] = field(default_factory=dict)
     """The keys to save and announce, each with the dots to log for it (see `add_spans`)."""
     batches: Sequence[Span] = ()
@@ -27,3 +27,15 @@ class StoreChange(Change):
     """The progress of the range sync after the change, if the change merges a key range."""
     postponed_keys: Container[bytes] = ()
     """The keys in `new_dots` that need not be saved before the range sync has ended."""
+    kept_writes: Mapping[bytes, Entry] | None = None
+    """For each key of a local change, the earlier writes that stay. None if all are replaced."""
+
+    def add_kept_writes(self, kept_writes: Mapping[bytes, Entry]) -> None:
+        """Add `kept_writes` to `leaves`, and take the keys that have any out of `removed_keys`.
+
+        Assign the dots first, because a removed key may afterwards look like a written key.
+        """
+        self.removed_keys = [key for key in self.removed_keys if not kept_writes[key]]
+        for key, kept in kept_writes.items():
+            if kept:
+                self.leaves[key] = tuple(sorted(kept + self.leaves.get(key, ()), reverse=True))

@@ -46,8 +46,11 @@ class WriteLimits:
     costs more than a write, so `full` can skip it while this is small. None disables the count.
     """
 
-    def admits(self, key: bytes, payload: Payload) -> bool:
-        """Return whether a write is clearly within the limits, so that it needs no `check`."""
+    def try_admit(self, key: bytes, payload: Payload) -> bool:
+        """Add a write to `unmeasured_bytes`, and return whether it is clearly within the limits.
+
+        After False, the write needs a `check`, and may not have been counted.
+        """
         if self.full() or (self.key is not None and len(key) > self.key):
             return False
         if self.value is None and self.unmeasured_bytes is None:

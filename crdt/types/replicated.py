@@ -417,7 +417,7 @@ class Replicated(Schema, ABC):
     @value_mutator(if_reentrant=None)
     def _check_write(self, write: NewWrite) -> None:
         self._require_type(write[0])
-        self._kernel.check_writes([write])
+        self._kernel.admit_writes([write])
 
     def _require_type(self, key: bytes) -> None:
         """Raise `CrdtError` if this value's name, or an enclosing name, now has a different type.

@@ -173,7 +173,7 @@ class EntryPlanner:
         # Raise now if the rewrite would exceed a limit, before anything has changed.
         for leaf, payloads in rewrite.writes.items():
             # The limits ignore the timestamp of a write, so it is 0 here.
-            self._store.check_writes([(leaf, payload, 0) for payload in payloads])
+            self._store.admit_writes([(leaf, payload, 0) for payload in payloads])
         return rewrite.content
 
 

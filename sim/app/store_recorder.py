@@ -64,11 +64,10 @@ class StoreRecorder:
         self._replaced = {key: self._store.live_writes(key)}
         return write(key, payload, stamp)
 
-    def _before_change(
-        self, record: Callable[..., None], change: Change, removed: list[bytes]
-    ) -> None:
-        self._replaced = {key: self._store.live_writes(key) for key in (*change.leaves, *removed)}
-        record(change, removed)
+    def _before_change(self, record: Callable[..., None], change: Change) -> None:
+        keys = (*change.leaves, *change.removed_keys)
+        self._replaced = {key: self._store.live_writes(key) for key in keys}
+        record(change)
 
     def _on_batch_end(self, end: Callable[..., None], batch: Any, *, commit: bool) -> None:
         self._is_committing_batch = True
