@@ -23,12 +23,11 @@ to an archived lane to `unchecked_parts`, for rule 3. `work.add("lanes")` reques
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from itertools import islice
 
-from coterie.crdt import PNCounter, Store
-from coterie.crdt.core.lanes import LaneWriter, lane_of
+from coterie.crdt import PNCounter
+from coterie.crdt.core.lanes import lane_of
 from coterie.crdt.core.values import pack
 from coterie.crdt.maintenance.erasure import restore_tombstone
 from coterie.crdt.maintenance.part_archive import (
@@ -40,8 +39,9 @@ from coterie.crdt.maintenance.part_archive import (
     merge_totals,
 )
 from coterie.crdt.store.formats import counter_part
+from coterie.gossip.counters.lane_ownership import LaneOwnership
+from coterie.gossip.member import replica_name
 from coterie.gossip.peer_context import PeerContext
-from coterie.gossip.support.internal_maps import InternalMaps
 from coterie.gossip.timing import MILLISECOND, SECOND
 
 ARCHIVE_DELAY_NS = 60 * SECOND
@@ -55,29 +55,17 @@ MAX_SCANNED_KEYS_PER_SLICE = 2000
 
 
 class ArchivedParts:
-    """Moves tombstones into the archive, and restores the tombstones of parts that return.
+    """Moves tombstones into the archive, and restores the tombstones of parts that return."""
 
-    Args:
-        unowned_lanes: Returns the lanes that have stable tombstones and no running owner.
-    """
-
-    def __init__(
-        self,
-        shared: PeerContext,
-        store: Store,
-        maps: InternalMaps,
-        writer: LaneWriter,
-        unowned_lanes: Callable[[], list[str]],
-    ) -> None:
+    def __init__(self, shared: PeerContext, ownership: LaneOwnership) -> None:
         self._membership = shared.membership
         self._timers = shared.timers.scope(ArchivedParts)
         self._work = shared.work
         self._delay = min(ARCHIVE_DELAY_NS, shared.timing.horizon // 4)
-        self._store = store
-        self._maps = maps
-        self._map = maps.open(ARCHIVED_PARTS, self._on_block_changed)
-        self._writer = writer
-        self._unowned_lanes = unowned_lanes
+        self._store = ownership.store
+        self._map = ownership.maps.open(ARCHIVED_PARTS, self._on_block_changed)
+        self._writer = ownership.writer
+        self._ownership = ownership
         self._visible_parts: dict[str, dict[bytes, None]] = {}
         """The keys of the visible parts in `LaneWriter.archived_lanes`, by block. A part may arrive
         before its archived totals, so these parts are checked again when their block changes.
@@ -115,12 +103,25 @@ class ArchivedParts:
     # Archiving.
 
     def _start_archiving(self, now: int) -> None:
-        self._archive_lanes(self._unowned_lanes(), now)
+        """Archive the lanes that have stable tombstones, and appear to have no running owner."""
+        members = (self._membership.me, *self._membership.others())
+        running = tuple(replica_name(member.extensions) for member in members)
+        # Release 0.3.0 had no lanes. Its parts are listed under "", and are not archived.
+        lanes = (lane for lane in self._writer.tombstones if lane)
+        self._archive_lanes([lane for lane in lanes if not self._has_owner(lane, running)], now)
+
+    def _has_owner(self, lane: str, running: tuple[str, ...]) -> bool:
+        """Return whether one of the `running` replicas appears to own `lane`."""
+        if record := self._ownership.records.get(lane):
+            # A recipient never catches up if a crash has destroyed updates that it waits for.
+            return record.owner in running and lane not in self._ownership.unchecked
+        # A lane without a record belongs to its creator, whose ID starts the lane's name.
+        return lane.startswith(running) and not self._ownership.record_map.versions(lane)
 
     def _archive_lanes(self, lanes: list[str], now: int) -> None:
         """Archive one slice of the last of `lanes`, and schedule the next until none is left."""
         self._work.add("lanes")
-        if not lanes or not self._maps.may_write:
+        if not lanes or not self._ownership.maps.may_write:
             return
         tombstones = self._writer.tombstones.get(lanes[-1], {})
         self._archive_slice(tombstones)

@@ -17,14 +17,12 @@ pending work schedules a call of `run_pending`.
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
-from coterie.crdt import CausalContext, Store
-from coterie.crdt.core.lanes import SEPARATOR, LaneWriter, lane_of
+from coterie.crdt import CausalContext
+from coterie.crdt.core.lanes import SEPARATOR, lane_of
 from coterie.crdt.maintenance.erasure import ERASED_PARTS, parse_totals, restore_tombstone
 from coterie.crdt.store.formats import counter_part
+from coterie.gossip.counters.lane_ownership import LaneOwnership
 from coterie.gossip.peer_context import PeerContext
-from coterie.gossip.support.internal_maps import InternalMaps
 from coterie.gossip.timing import MILLISECOND
 
 MAX_CHECKED_KEYS_PER_SLICE = 2000
@@ -34,14 +32,12 @@ MAX_CHECKED_KEYS_PER_SLICE = 2000
 class ErasedParts:
     """Applies the records of erased counter parts, and removes those that are no longer needed."""
 
-    def __init__(
-        self, shared: PeerContext, store: Store, maps: InternalMaps, writer: LaneWriter
-    ) -> None:
+    def __init__(self, shared: PeerContext, ownership: LaneOwnership) -> None:
         self._timers = shared.timers.scope(ErasedParts)
         self._work = shared.work
-        self._store = store
-        self._writer = writer
-        self._map = maps.open(ERASED_PARTS, self._on_record)
+        self._store = ownership.store
+        self._writer = ownership.writer
+        self._map = ownership.maps.open(ERASED_PARTS, self._on_record)
         self._has_new_records = False
         self._obsolete: list[str] = []
         """The parts whose records can be removed once `_applied` is stable. Emptying this list
@@ -67,7 +63,7 @@ class ErasedParts:
                 del erased[lane]
         self._work.add("lanes")
 
-    def run_pending(self, owned: Collection[str], now: int) -> None:
+    def run_pending(self, owned: tuple[str, ...], now: int) -> None:
         """Check the next slice of keys, and remove the records in the `owned` lanes."""
         store = self._store
         if not self._writer.erased:
@@ -102,7 +98,7 @@ class ErasedParts:
             # The record must stay until this tombstone is stable too.
             self._obsolete = []
 
-    def _remove_obsolete(self, owned: Collection[str]) -> None:
+    def _remove_obsolete(self, owned: tuple[str, ...]) -> None:
         """Remove the records in the `owned` lanes, once all members have the restored tombstones.
 
         The owner has seen every increment in its lane, so no unknown version of a part can return.

@@ -101,7 +101,7 @@ class LanesChecker:
 
     def on_step(self, host: Host, peer: Peer, now: int) -> None:
         """Check that a process has seen all increments in the lanes that it owns."""
-        for lane in peer.components.lanes._owned:
+        for lane in peer.components.lanes.ownership.owned:
             detail = self._describe_unseen_increment(lane, peer.store)
             if detail and not self._exemptions.lanes_were_shared(now):
                 self._report(Rule.ONE_LANE_OWNER, host.name, now, detail)

@@ -22,18 +22,18 @@ SHARDS = (0, 1)
 
 KEYS = [*map(encode_key, "abc")]
 
-LANES = "gossip.counters.lanes:Lanes"
+LANES = "gossip.counters.lane_ownership:LaneOwnership"
 
 UNSAFE_VARIANTS = {
     "park the ID with its lane": [
-        Bug(f"{LANES}._hand_off", " and not record.acceptors", ""),
-        Bug("gossip.counters.lanes:_parse", " and not acceptors", ""),
+        Bug(f"{LANES}.hand_off", " and not record.acceptors", ""),
+        Bug("gossip.counters.lane_ownership:_parse", " and not acceptors", ""),
     ],
     "keep writing after the handoff": [
         Bug(
-            f"{LANES}._hand_off",
+            f"{LANES}.hand_off",
             "record = ",
-            "self.writer.writer_ids[self._default_lane] = writer_id; record = ",
+            "self.writer.writer_ids[self.default_lane] = writer_id; record = ",
         )
     ],
     "pass on the ID without its counters": [

@@ -4,7 +4,7 @@ import pytest
 
 from coterie.gossip import Timing
 from coterie.gossip.counters import archived_parts
-from coterie.gossip.counters.lanes import Lanes
+from coterie.gossip.counters.lane_ownership import LaneOwnership
 from coterie.sim import Simulation
 from tests.gossip.counters.readings import parts, values
 
@@ -80,7 +80,7 @@ def test_owner_continues_a_part_that_was_archived_during_a_partition():
 
 def test_tombstones_are_freed_if_the_recipient_of_their_lane_never_catches_up(monkeypatch):
     # This happens if some updates of the leaver reach only a member that is then killed.
-    monkeypatch.setattr(Lanes, "_has_seen_increments", lambda *_: False)
+    monkeypatch.setattr(LaneOwnership, "_has_seen_increments", lambda *_: False)
     sim = form_cluster()
     sim["n2"].leave()
     sim.run(1.0)

@@ -3,7 +3,7 @@
 import pytest
 
 from coterie.crdt.maintenance.erasure import keys_to_erase, remove_invisible_leaves, select_keys
-from coterie.gossip.counters.lanes import YES, Lanes
+from coterie.gossip.counters.parked_lanes import YES, ParkedLanes
 from coterie.gossip.persistence import Persistence
 from coterie.sim import Simulation
 from tests.gossip.counters.readings import parts, values
@@ -98,14 +98,14 @@ def test_claim_is_not_confirmed_while_an_acceptor_cannot_save_it(monkeypatch):
     for node in sim.nodes:
         stop(sim, node)
     confirmed_by = set()
-    confirm = Lanes._on_confirmation_response
+    confirm = ParkedLanes._on_confirmation_response
 
     def record(self, lane, acceptor, backoff, body, now):
         if body == YES:
             confirmed_by.add(acceptor)
         confirm(self, lane, acceptor, backoff, body, now)
 
-    monkeypatch.setattr(Lanes, "_on_confirmation_response", record)
+    monkeypatch.setattr(ParkedLanes, "_on_confirmation_response", record)
     monkeypatch.setattr(Persistence, "when_durable", lambda *_: None)
     start_and_count(sim, *sim.nodes)
     sim.run(3.0)
