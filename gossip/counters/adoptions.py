@@ -19,7 +19,7 @@ from coterie.gossip.counters.heirs import RightsJob
 from coterie.gossip.member import replica_name
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, repr=False)
 class Adoptions(RightsJob):
     """Queues the replicas that this process adopts, records their heirs, and undoes mistakes."""
 

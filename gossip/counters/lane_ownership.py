@@ -203,7 +203,8 @@ class LaneOwnership:
     def collect_tombstones(self, limit: int) -> bool:
         """Remove up to `limit` stable tombstones per own lane, and return whether more remain."""
         tombstones = self.writer.tombstones
-        lanes = [lane for lane in (self.default_lane, *self.owned) if lane in tombstones]
+        own_lanes = dict.fromkeys((self.default_lane, *self.owned))
+        lanes = [lane for lane in own_lanes if lane in tombstones]
         for lane in lanes:
             keys = list(islice(tombstones[lane], limit))
             self.store.remove_tombstones(keys)

@@ -37,7 +37,7 @@ SIBLING_LOAN_NS = 5 * SECOND
 """How long the loan of an unused subdirectory lasts. A recycled worker starts within this time."""
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, repr=False)
 class Loans(RightsJob):
     """Claims the loans of this member's data directory, and ends the loans of unused siblings."""
 

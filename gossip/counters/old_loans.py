@@ -33,7 +33,7 @@ MAX_COUNTERS_PER_SLICE = 32
 POLL_INTERVAL_NS = 10 * MILLISECOND
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, repr=False)
 class OldLoans(RightsJob):
     """Converts the old loans that this process holds."""
 

@@ -37,7 +37,7 @@ MAX_BLOCKING_SCAN_VALUES = 4096
 """Maximum number of values to scan when the result is needed immediately."""
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, repr=False)
 class OrphanedRights(RightsJob):
     """Reports the orphaned rights of a counter, and runs the scan that takes them."""
 

@@ -53,7 +53,7 @@ MAX_CONFIRMATION_BYTES = 256
 """Maximum size of a confirmation request, whose three IDs and counter cannot reach it."""
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, repr=False)
 class ParkedLanes:
     """Finds the parked lanes that can be taken over, and runs both sides of a takeover."""
 

@@ -15,7 +15,7 @@ last longer, and none outlasts the time limit. `leave.py` shows all deadlines on
 A fetch, a broadcast and a transfer of the goal are deliveries: they bring data to another member.
 The transfers stall after `leave_timeout` without progress, or twice that once a member has been
 reached. The successor deadline is half a `leave_timeout` after the last timeout with a delivery,
-or else after the first timeout.
+or else after the first timeout. An offer that is then in flight may still get its response.
 """
 
 from __future__ import annotations
@@ -31,9 +31,12 @@ from .last_copy import LastCopy
 from .observer import Observer
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class DataWaits:
-    """Answers the questions of `Leave`. Only `update_will` and `renew_deadlines` act."""
+    """Answers the questions of `Leave`.
+
+    Only `update_will` writes a record, and only `renew_deadlines` moves a deadline.
+    """
 
     handoff: Handoff
     final_writes: FinalWrites

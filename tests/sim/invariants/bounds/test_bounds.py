@@ -24,9 +24,9 @@ DATA = frozenset(
     LeafHashes._hashes MissingMembers._expired NameExpiry._names_to_correct OldLoans._held_elsewhere
     Persistence._unloaded Persistence.pending Presences._added_in_batch QuotaGrants._known
     RangeMerger._deferred_keys RangeMerger.unsaved_ranges RangeSyncClient._buffered_ranges
-    SavedLog.unsaved ServiceCatalog._followers
-    ShortContexts.replaced StoreRecords._ranges StoreRecords._unsaved_batches Suspicions.ended
-    UpdateLog.history WorkQueues.changed_internal_keys WorkQueues.newly_expired WorkQueues.old_loans
+    SavedLog.unsaved ServiceCatalog._followers ShortContexts.replaced StoreRecords._ranges
+    StoreRecords._unsaved_batches Suspicions.ended UpdateLog.history
+    WorkQueues.changed_internal_keys WorkQueues.newly_expired WorkQueues.old_loans
     WorkQueues.postponed WorkQueues.unlogged_keys WorkQueues.unsaved WorkQueues.unsent
     """.split()
 )
@@ -36,13 +36,12 @@ FIXED = frozenset(
     """
     BatchIndex._latest BatchIndex._stable Broadcasts.counts BucketQueue._buckets
     ComponentRunner._steps ContextRequests._asked Dispatcher._handlers Dispatcher._member_handlers
-    EventStream.retained EventStream.waiting Histogram.counts InternalMaps._callbacks Lanes._asked
-    JoinAddresses._owned_hosts
-    LeaveNotices.pending_probes Membership._failed Membership._full_others Membership._others
-    MergeBuffer._waiting Outbox.effects PeerContext.drops Persistence.recovered ProbeOrder._ring
-    ProbeOrder._waiting Prober.outcomes QuotaResumption._asked Rpc.handlers
-    Rumors.waiting ShardRequests._routes Succession._asked TableHashes._buckets Transport.counts
-    Vivaldi._residuals Vivaldi._rtt_samples
+    EventStream.retained EventStream.waiting Histogram.counts InternalMaps._callbacks
+    JoinAddresses._owned_hosts Lanes._asked LeaveNotices.pending_probes Membership._failed
+    Membership._full_others Membership._others MergeBuffer._waiting Outbox.effects PeerContext.drops
+    Persistence.recovered ProbeOrder._ring ProbeOrder._waiting Prober.outcomes
+    QuotaResumption._asked Rpc.handlers Rumors.waiting ShardRequests._routes Succession._asked
+    TableHashes._buckets Transport.counts Vivaldi._residuals Vivaldi._rtt_samples
     """.split()
 )
 """Collections that have a fixed size or a fixed set of keys, or that `bounds` measures under
