@@ -50,7 +50,8 @@ class Spy:
         return self.calls.index("wake")
 
 
-RUNNING = SimpleNamespace(phase="running", pacer=SimpleNamespace(has_many_writes=False))
+IDLE_PACER = SimpleNamespace(has_many_writes=False)
+RUNNING = SimpleNamespace(phase="running", components=SimpleNamespace(pacer=IDLE_PACER))
 """A stub with the only attribute of a peer that `drain_socket` reads."""
 
 
