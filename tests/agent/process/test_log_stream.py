@@ -60,7 +60,10 @@ def test_write_to_full_pipe_does_not_block_and_counts_dropped_lines(
     monkeypatch.setattr(log_stream, "MAX_QUEUED_CHARS", 1000)
     filled = fill(pipe[1])
     stream = LogStream(pipe[1])
-    for number in range(500):
+    stream.write("line 0\n")
+    # A writer thread that started late would empty the queue, and make room for the last lines.
+    until(lambda: stream._is_writing)
+    for number in range(1, 500):
         stream.write(f"line {number}\n")
     assert not stream.drain(0.01)
     os.read(pipe[0], filled)
@@ -69,7 +72,6 @@ def test_write_to_full_pipe_does_not_block_and_counts_dropped_lines(
     *lines, last = read(pipe[0], "after it\n").splitlines()
     assert (lines[0], last) == ("line 0", "after it")
     assert lines[-1].endswith("stderr was not writable")
-    # There are two gaps if the writer thread first ran when the queue was already full.
     number = 0
     for line in lines:
         missing = re.search(r"WARNING (\d+) log lines were dropped", line)

@@ -20,7 +20,9 @@ KEYS = [f"key {number}" for number in range(40)]
 
 
 @pytest.fixture
-def nodes():
+def nodes(monkeypatch):
+    # After this timeout a caller decides alone, which a stalled host must not cause here.
+    monkeypatch.setattr(replicated_cache, "ARBITER_TIMEOUT_SECONDS", 30.0)
     with cluster("abc", fault_injection=True, max_value=500_000) as nodes:
         yield nodes
 
