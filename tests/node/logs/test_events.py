@@ -16,10 +16,7 @@ from coterie.node.diagnosis.warning_messages import (
     format_name_conflict,
     format_warning,
 )
-from coterie.node.logs.events import OTHER, event_of, log_event
-
-RETIRED_EVENTS = frozenset({"http.not_copied"})
-"""Event names of earlier releases, which must not be reused."""
+from coterie.node.logs.events import OTHER, RETIRED_EVENTS, event_of, log_event
 
 ROOT = Path(__file__).parents[3]
 LEVELS = {"info", "warning", "error", "exception", "critical", "log"}
