@@ -32,7 +32,8 @@ P11. After an outage in the scenario `batches`, at most three batches are writte
 P12. After a fault inside bulk work, the cluster recovers before the restart, the new member, the
     backup and the erasure. An application cancels its own sharded writes before it leaves. In the
     scenario `bursts`, no pull is compacted between the burst and the fault, and the links of a
-    replicated burst have no random loss.
+    replicated burst have no random loss. A sharded entry that an interrupted restore has merged on
+    one replica, but never confirmed, may take `AFTERMATH_SECONDS` to reach the other replicas.
 
 Allowances:
 

@@ -12,6 +12,7 @@ from random import Random
 import trio
 
 from coterie.node import CopiesUnreachable, NodeClosed
+from tests.deployments.allowances import AFTERMATH_SECONDS
 from tests.deployments.fleet import Process
 from tests.deployments.moments import record_calls, slow_down
 from tests.deployments.scenarios.bulk import FAULTS, BulkScenario, call_concurrently, list_variants
@@ -133,7 +134,7 @@ class InterruptedRestore(BulkScenario):
         self._before = dict(self._after)
 
     async def _resume_ordinary_life(self) -> None:
-        await self._check_entries()
+        await self._check_entries(max_lag=AFTERMATH_SECONDS if self._setup.uses_shards else 0)
         await super()._resume_ordinary_life()
         await self._recovery.wait_for_replication()
         await self._check_entries()
@@ -176,10 +177,21 @@ class InterruptedRestore(BulkScenario):
             return await process.node.sharded(NAME).get_many(list(self._after))
         return dict(process.node.map(NAME).items())
 
-    async def _check_entries(self) -> None:
-        """Check that each key is either untouched or restored, and stays restored from now on."""
+    async def _check_entries(self, max_lag: float = 0) -> None:
+        """Check that each key is either untouched or restored, and stays restored from now on.
+
+        A key that one member shows as restored may reach the others up to `max_lag` later (P12).
+        """
+        untouched = dict(self._before)
+        deadline = trio.current_time() + max_lag
         for process in self._fleet.running:
             entries = await self._read(process)
+            restored_keys = [key for key in untouched if self._before[key] != untouched[key]]
+            while trio.current_time() < deadline and any(
+                entries.get(key) == untouched[key] for key in restored_keys
+            ):
+                await trio.sleep(0.1)
+                entries = await self._read(process)
             self._timeline.counts["checked reads"] += len(self._after)
             for key, restored in self._after.items():
                 found = entries.get(key)
