@@ -31,6 +31,8 @@ class OperatorState:
         self.initial_secret = derive_bytes(seed, "cluster secret")
         self.expelled: set[str] = set()
         """The nodes that an operator has expelled, on any side of a partition."""
+        self.unreachable: set[int] = set()
+        """The indexes of the hosts whose keyrings `configured_secret` ignores."""
         self.erasures: dict[str, LatestErasure] = {}
         """The latest erasure of each name."""
         self.shard_snapshots: dict[int, Shard] = {}
@@ -53,7 +55,8 @@ class OperatorState:
             return self.initial_secret
         rings = [
             process.peer.components.keys.ring
-            for process in self._checkers.exemptions.by_host.values()
+            for index, process in self._checkers.exemptions.by_host.items()
+            if index not in self.unreachable
         ]
         # Of concurrent keyrings, the one with the highest `order` wins.
         valid = list(max(rings, key=lambda ring: ring.order).secrets) if rings else []

@@ -76,6 +76,9 @@ def settle(sim: Simulation, seconds: float, *, heal_all: bool = False) -> list[s
     if problem is not None and repeat_secret_removals(sim, core):
         restart_misconfigured(sim, core)
         problem = wait_for_convergence(sim, core, seconds)
+    if problem is not None and configure_secret_of_core(sim, core):
+        restart_misconfigured(sim, core)
+        problem = wait_for_convergence(sim, core, seconds)
     sim._driver.checkers.report.checked(Rule.CONVERGENCE)
     if problem is not None:
         node, _, _ = problem.partition(" ")
@@ -125,6 +128,18 @@ def repeat_secret_removals(sim: Simulation, core: Collection[str]) -> bool:
         winner.components.keys.remove(secret, node._clock)
         node._after_keyring_change(winner)
     return True
+
+
+def configure_secret_of_core(sim: Simulation, core: Collection[str]) -> bool:
+    """Configure a secret of the core, if the winning keyring is outside of the core (MEMBER-8).
+
+    The nodes of the core may have removed all secrets of that keyring, and so cannot be restarted
+    with any of them. Return whether the configured secret has changed.
+    """
+    operator = sim._driver.operator
+    previous = operator.configured_secret()
+    operator.unreachable = {host.index for host in sim._driver.hosts if host.name not in core}
+    return operator.configured_secret() != previous
 
 
 def _locked_out(sim: Simulation, core: Collection[str]) -> list[str]:

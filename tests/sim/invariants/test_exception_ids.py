@@ -25,6 +25,7 @@ UNCOUNTED_ALLOWANCES = {
     "invariants.failure_detection:SuspicionsChecker._check_suspicion": {"MEMBER-17", "MEMBER-2"},
     "invariants.membership:MembersChecker.check": {"MEMBER-4"},
     "plans.liveness:restart_misconfigured": {"MEMBER-8"},
+    "plans.liveness:configure_secret_of_core": {"MEMBER-8"},
     "plans.liveness:repeat_secret_removals": {"MEMBER-8"},
     "invariants.encryption:EncryptionChecker.on_modified": {"MEMBER-18"},
     "invariants.replays:ReplaysChecker.on_recorded": {"MEMBER-18"},
