@@ -1,37 +1,39 @@
-"""Every precondition and allowance of the deployment suite. The code refers to them by number.
+"""Lists every precondition and allowance of the deployment suite. The code cites them by number.
 
-The orchestrator waits for readiness, and for nothing else unless it is listed here.
+The orchestrator waits only for readiness and for the conditions that are listed here.
 
 Preconditions:
 
-P1. Between two faults, the cluster recovers. Only the operations in `ACCIDENTS` combine several.
-    It also recovers before the backups of `restore_lost_member` and `restore_lost_cluster`, and
-    after the latter. A recovery pauses the clients.
+P1. Between two faults, the cluster recovers. Only the operations in `ACCIDENTS` combine several
+    faults. The cluster also recovers before the backups of `restore_lost_member` and
+    `restore_lost_cluster`, and after `restore_lost_cluster`. A recovery pauses the clients.
 P2. A kill needs another host that is ready, or data directories that outlive their processes.
 P3. With `bootstrap`, a pause, an outage or the downtime of a host ends before a starting member
-    gives up on its cluster (DATA-9), and in the longer `partition`, a process restarts only if it
-    finds its disk or another member. Without `bootstrap`, an outage at a start has no such limit.
-    The hosts in `join` always return. A leaver whose disk does not return reaches another member
-    within the time limit of its leave (DATA-2).
+    stops searching for its cluster (DATA-9). The operation `partition` lasts longer, so a process
+    restarts during a partition only if the process has its disk or can reach another member.
+    Without `bootstrap`, an outage during a start has no such limit. The hosts in `join` always
+    return. If the disk of a leaving member will not be used again, the member reaches another
+    member within the time limit of its leave (DATA-2).
 P4. Scaling leaves two hosts and a majority of `expected`. `partition` needs an `expected` that
     covers all members. With exact limiters or a large host, no host is added, removed or replaced.
 P5. Clocks are correct, and all members run this release.
 P6. Of the writes to one sharded key, only increments overlap. A key with a TTL is written once
     (DATA-24, SHARD-12). Grow-only counters are never dropped, and no increment of a bounded
     counter is concurrent with its drop (DATA-16).
-P7. A deadline is extended or cancelled only by a member that has all earlier changes to the name.
-    A member without them only adds one last item to an expired set or map, which may stay hidden
-    until `MAX_HIDING_SECONDS` after the deadline. Only quotas get concurrent deadlines. Leases and
-    quotas are read only by members that have all changes.
-P8. A recovery forces the lost members to leave, and the final erasure declares their disks gone.
+P7. A deadline is extended or cancelled only by a member that has all earlier changes to the name. A
+    member that lacks these changes only adds one last item to an expired set or map, and the item
+    may stay hidden until `MAX_HIDING_SECONDS` after the deadline. Only quotas get concurrent
+    deadlines. Leases and quotas are read only by members that have all changes.
+P8. A recovery forces the lost members to leave, and the final erasure declares the disks of these
+    members gone.
 P9. With exact limiters, the first operation waits for the first window that has quotas (COORD-17).
-P10. An absence sees fewer than `horizon_events` deletes (DATA-21).
+P10. Fewer than `horizon_events` deletes occur while a member is absent (DATA-21).
 P11. After an outage in the scenario `batches`, at most three batches are written until the member
-    has caught up (DATA-11). In `directories`, one member keeps its latest directory (DATA-19,
-    COORD-27).
-P12. After a fault inside bulk work, the cluster recovers before the restart, the new member, the
-    backup and the erasure. An application cancels its own sharded writes before it leaves. In the
-    scenario `bursts`, no pull is compacted between the burst and the fault, and the links of a
+    has caught up (DATA-11). In the scenario `directories`, one member keeps its latest directory
+    (DATA-19, COORD-27).
+P12. After a fault during a bulk operation, the cluster recovers before the restart, the new member,
+    the backup and the erasure. An application cancels its own sharded writes before it leaves. In
+    the scenario `bursts`, no pull is compacted between the burst and the fault, and the links of a
     replicated burst have no random loss. A sharded entry that an interrupted restore has merged on
     one replica, but never confirmed, may take `AFTERMATH_SECONDS` to reach the other replicas.
 
@@ -41,56 +43,62 @@ A1. A call may fail from the start of a fault until `AFTERMATH_SECONDS` after it
     members were ready throughout the call. A shutdown counts as a fault until all members are back.
 A2. A ready member may lack a replicated write for `replication_lag`, not counting faults. A write
     that is in the member's causal context must be visible at once.
-A3. A fault may destroy a write with no more promised copies than the fault destroys, if no
-    running member has the write (DATA-1, SHARD-3). A power failure that destroys a disk may also
-    take the replicated writes of the last `COMMIT_DELAY_SECONDS` plus two commits.
-A4. A *split* is a pause or outage above `MAX_BRIEF_FAULT_SECONDS`, or a time without a ready host.
-    During a split and its aftermath, sharded reads may miss the writes since its start (SHARD-1),
-    and a sharded write or `acks="all"` promises only one copy.
-A5. A member that becomes ready during a split may lack data until the aftermath is over. It may
-    lack the data from before its start only if it, or a member that starts with it, *may give up*:
-    it has stored data or is an observer, or it has `bootstrap` and either has searched for
-    `SEARCH_SECONDS` or has no join address that leads to a running, older member (DATA-9).
-    If it has no stored data, it makes no sharded calls until then (SHARD-14). Its deletes
-    may lose to concurrent puts of a member that it believes to have left, and its puts may outlast
-    the concurrent deletes of the members that believe the same of it (DATA-25).
-    Such a member erases nothing, and restores and sharded increments do not start in a split.
-A6. Near a fault, a leave or a start need not restore the second replica, and a leaver need not pass
-    on its lanes and rights. A sharded write may take `replication_lag` to reach a second host or
-    zone. After `MAX_HANDOFF_SECONDS` in a split, a leaver may keep its data on its disk (DATA-2).
+A3. A write may be lost if a fault destroys at least as many copies as were promised for the write,
+    and no running member has the write (DATA-1, SHARD-3). A power failure that destroys a disk may
+    also lose the replicated writes of the last `COMMIT_DELAY_SECONDS` plus two commits.
+A4. A *split* is a pause or outage longer than `MAX_BRIEF_FAULT_SECONDS`, or a period without a
+    ready host. During a split and its aftermath, sharded reads may miss the writes made since the
+    split began (SHARD-1), and a sharded write or `acks="all"` promises only one copy.
+A5. A member that becomes ready during a split may lack data until the aftermath is over. The member
+    may lack the data from before its start only if that member, or a member that starts at the same
+    time, may give up its search. A member *may give up* if it has stored data, if it is an
+    observer, or if it has `bootstrap` and either has searched for `SEARCH_SECONDS` or has no join
+    address that leads to a running, older member (DATA-9). Suppose that M becomes ready during a
+    split. If M has no stored data, M makes no sharded calls until the aftermath is over (SHARD-14).
+    M's deletes may lose to the concurrent puts of a member that M lists as left, and M's puts may
+    outlast the concurrent deletes of the members that list M as left (DATA-25). M erases nothing.
+    Restores and sharded increments do not start during a split.
+A6. Near a fault, a leave or a start need not restore the second replica, and a leaving member need
+    not hand off its lanes and rights. A sharded write may take `replication_lag` to reach a second
+    host or zone. After `MAX_HANDOFF_SECONDS` in a split, a leaving member may keep its data on its
+    disk (DATA-2).
 A7. A read may see an expiry `EXPIRY_TOLERANCE_SECONDS` early or late. A lease is not changed from
-    that long before its deadline until `EXPIRY_PRECISION_SECONDS` after it. Of two writes within
-    `TIMESTAMP_TOLERANCE_SECONDS`, either may win. In the scenario `deadlines`, the tolerance of an
-    expiry is only `EXPIRY_PRECISION_SECONDS`.
-A8. An erasure may be incomplete near a fault, or wait for members that started or stopped. It does
-    not cover the memory of a process that has announced its leave, and is no longer a member.
-A9. A recovery gets `WAIT_TIMEOUT_SECONDS` for each step, and so does a start.
+    `EXPIRY_TOLERANCE_SECONDS` before its deadline until `EXPIRY_PRECISION_SECONDS` after the
+    deadline. Of two writes within `TIMESTAMP_TOLERANCE_SECONDS`, either may win. In the scenario
+    `deadlines`, the tolerance of an expiry is only `EXPIRY_PRECISION_SECONDS`.
+A8. An erasure may be incomplete near a fault, or wait for members that started or stopped. An
+    erasure does not cover the memory of a process that has announced its leave and is no longer a
+    member.
+A9. Each step of a recovery or of a start has a timeout of `WAIT_TIMEOUT_SECONDS`.
 A10. After a fault, rights of a bounded counter may have no heir (DATA-42).
-A11. A member counts toward the copies that other members promise from `DISCOVERY_SECONDS` after it
-    has become ready, not counting faults. A saved session must reach all of those members only if
-    the saving member is ready, and no fault is near. As the guarantees say, it need not reach a
-    member that the saving member suspects, which can happen on a slow link with packet loss.
-A12. Near a fault, a node may start without the data after `SEED_WAIT_SECONDS` if it, or a
-    member that starts with it, may give up (A5). A paused start has no time limit.
-    The data of a large setup can fill a link for more than `READY_TIMEOUT_SECONDS`. The calls of a
+A11. Once a member has been ready for `DISCOVERY_SECONDS`, not counting faults, the member counts
+    toward the copies that other members promise. A saved session must reach all members that count
+    only if the saving member is ready and no fault is near. As the guarantees state, the session
+    need not reach a member that the saving member suspects. A slow link with packet loss can cause
+    such a suspicion.
+A12. Near a fault, a node may start without the data after `SEED_WAIT_SECONDS` if the node, or a
+    member that starts at the same time, may give up (A5). A paused start has no time limit. The
+    data of a large setup can saturate a link for more than `READY_TIMEOUT_SECONDS`. The calls of a
     new member may then fail until the transfer ends.
 A13. If a deadline is set and passes during a split, or passes before a member is ready, that member
-    may still read its own earlier writes to the name (DATA-50). This lasts for `AFTERMATH_SECONDS`
-    longer, and the member does not change that lease meanwhile. For as long, a member may read the
-    increments that other members have made to an expired quota during the split.
+    may still read its own earlier writes to the name (DATA-50). The allowance lasts until
+    `AFTERMATH_SECONDS` after the split has ended or the member has become ready, and the member
+    does not change that lease meanwhile. During the same period, a member may read the increments
+    that other members have made to an expired quota during the split.
 A14. Of overlapping sharded increments, some may be lost near a start, a stop or a fault (SHARD-2).
 A15. A recycled process may keep expired data for `FREEING_SECONDS` after it is ready, and for
-    longer near a fault that strikes meanwhile. It may keep expired names after any fault, and
-    expired sharded entries in a large setup. A shard keeps every write for its
+    longer near a fault that occurs during that time. The process may keep expired names after any
+    fault, and expired sharded entries in a large setup. A shard keeps every write for its
     `TOMBSTONE_RETENTION_NS`. At the end, all members get `MAX_FREEING_SECONDS` to free everything.
-    So do the shards of a process that survives the loss of a host without a restart, because the
-    process must first detect the failure.
+    The same limit applies to the shards of a process that survives the loss of a host without a
+    restart, because the process must first detect the failure.
 A16. An exact limiter may lose quota that members have lent to each other, and any quota if a member
     is killed, has no disk or starts from an old copy (COORD-17).
 A17. If a new cluster loses its majority before a survivor has compared its clock with a majority,
     the survivors may keep expired data until the lost members return.
-A18. If a killed process's update was lost although later updates arrived, the tombstones of those
-    later updates stay. No member can rule out that the lost update will still arrive.
+A18. If a killed process's update was lost although later updates arrived, the tombstones of the
+    later updates are never collected, because no member can rule out that the lost update will
+    still arrive.
 
 Real processes cannot be inspected at one instant, so the soak omits `promises.py`, `garbage.py`,
 pauses, and the operations that need the thresholds of `thresholds.py`.
