@@ -120,7 +120,7 @@ class JoinHandler:
         """
         has_restarted = listed is not None and listed.epoch < origin.epoch
         interval = self._timing.probe_interval if has_restarted else self._timing.gossip_interval
-        if not self._may_introduce(origin.name, interval, now):
+        if not self._reserve_introduction(origin.name, interval, now):
             return
         if listed is None or has_restarted:
             self._reconnect.send_join(origin.reply_to)
@@ -129,11 +129,11 @@ class JoinHandler:
 
     def on_previous_name(self, sender: Recipient, now: int) -> None:
         """Announce this member's current name to a `sender` that has used a previous name."""
-        if self._may_introduce(sender.name, self._timing.gossip_interval, now):
+        if self._reserve_introduction(sender.name, self._timing.gossip_interval, now):
             self._reconnect.send_join(sender)
 
-    def _may_introduce(self, name: str, interval: int, now: int) -> bool:
-        """Return whether to respond to `name`. If so, allow no other response for `interval`."""
+    def _reserve_introduction(self, name: str, interval: int, now: int) -> bool:
+        """Reserve the only response to `name` in `interval`, and return whether that succeeded."""
         key = ("introduce", name)
         if key in self._timers or self._membership.me.state is LEFT:
             return False

@@ -61,9 +61,16 @@ class LastCopy:
             self._reconnect.closed_ports.on_leave(now)
 
     def awaits_silent_address(self, now: int) -> bool:
-        """Return whether an address is still silent, and no member that stays has responded."""
-        if self._handoff.has_staying_member() or not self._handoff.may_extend(now):
-            return False
+        """Return whether an address was silent at the latest `update`, and is worth waiting for."""
+        return bool(self._addresses) and self._may_wait(now)
+
+    def _may_wait(self, now: int) -> bool:
+        return not self._handoff.has_staying_member() and self._handoff.may_extend(now)
+
+    def update(self, now: int) -> None:
+        """Stop awaiting the addresses that are closed, or that lead to another leaving member."""
+        if not self._may_wait(now):
+            return
         reconnect = self._reconnect
         of_leavers = {
             address
@@ -75,7 +82,6 @@ class LastCopy:
             for address in self._addresses
             if address not in of_leavers and reconnect.addresses.open_destinations(address)
         ]
-        return bool(self._addresses)
 
     def ask(self, now: int) -> None:
         """Send join requests if they are due, and log the reason for a wait that is not brief."""
@@ -92,8 +98,11 @@ class LastCopy:
         self._reconnect.ask(self._addresses)
         may_respond = any(other.state is ALIVE for other in self._handoff.remaining_members())
         usual_wait = self._timing.leave_timeout // 3 if may_respond else 2 * interval
-        if waited >= usual_wait and self.awaits_silent_address(now):
-            self._warnings.warn("awaiting successor", now, self._addresses[0])
+        if waited >= usual_wait:
+            # The check of the local ports may have found some addresses closed.
+            self.update(now)
+            if self.awaits_silent_address(now):
+                self._warnings.warn("awaiting successor", now, self._addresses[0])
 
     # Warning the operator.
 

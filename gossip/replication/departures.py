@@ -56,7 +56,7 @@ class Departures:
         # A process without a report is skipped. Otherwise a constant stream of short-lived
         # observers would prevent all truncation.
         if record is not None and record.reported is not None and not record.has_disk:
-            self._stopped.setdefault(name, record.latest_report_within(local) or CausalContext())
+            self._stopped.setdefault(name, record.advance_covered_report(local) or CausalContext())
             # Begin the delay soon, even if the log is empty. Nothing becomes stable until then.
             due = self._updated_at + OUTAGE_UPDATE_INTERVAL_NS if self._were_absent else 0
             self._timers.set("update", due, self._truncate)

@@ -51,7 +51,7 @@ class MemberProgress:
     has_disk: bool = False
     accepts_short_context: bool = False
     """Whether the member is known to have `store.stable`. `ProgressTracker` caches this here."""
-    _covered_report: CausalContext | None = None
+    covered_report: CausalContext | None = None
     """The latest value of `reported` that the local context has covered."""
     _pending_report: CausalContext | None = None
     """An earlier value of `reported`, which is retained until the local context covers it."""
@@ -67,26 +67,26 @@ class MemberProgress:
         known = self.seen if durability is Durability.SEEN else self.committed
         return known is updates or known.covers(updates)
 
-    def latest_report_within(self, local: CausalContext) -> CausalContext | None:
-        """Return the latest reported context with which the `local` context has caught up.
+    def advance_covered_report(self, local: CausalContext) -> CausalContext | None:
+        """Set `covered_report` to the latest report that the `local` context covers, and return it.
 
         Under continuous writes, a member's newest context is always slightly ahead. An older
         context is therefore retained until the local context covers it.
         """
         if self.reported is None:
             return None
-        if self._covered_report is self.reported or local.covers(self.reported):
-            self._covered_report = self.reported
+        if self.covered_report is self.reported or local.covers(self.reported):
+            self.covered_report = self.reported
             self._pending_report = None
         elif self._pending_report is None:
             self._pending_report = self.reported
         elif local.covers(self._pending_report):
-            self._covered_report, self._pending_report = self._pending_report, self.reported
-        return self._covered_report
+            self.covered_report, self._pending_report = self._pending_report, self.reported
+        return self.covered_report
 
     def discard_earlier_reports(self) -> None:
-        """Make `latest_report_within` wait until the local context covers `reported`."""
-        self._covered_report = None
+        """Make `advance_covered_report` wait until the local context covers `reported`."""
+        self.covered_report = None
         self._pending_report = None
 
 

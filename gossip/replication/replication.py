@@ -203,7 +203,7 @@ class Replication:
         """Return the other live full members known to have every update in `context`."""
         return self.progress.members_with(context, Durability.SEEN)
 
-    def is_held_by_all(self, now: int) -> bool:
+    def poll_held_by_all(self, now: int) -> bool:
         """Return whether every member that counts for stability is known to hold all local data."""
         context = self._store.context
         if not context:

@@ -185,7 +185,7 @@ async def _catch_up(node: NodeContext, caught_up: set[Process]) -> None:
     """Wait for the writes that the running processes have now. Add each process to `caught_up`."""
     peer = node.active_peer()
     # The barrier is a new no-op update, so a causal context that contains it cannot be older than
-    # this call. `has_report_after` is true once a member has reported such a context, and this
+    # this call. `poll_report_after` is true once a member has reported such a context, and this
     # member has received every update in that context.
     replica, counter = node.apply(write_barrier, peer.store)
     barrier = CausalContext([(replica, counter, counter)])
@@ -194,7 +194,7 @@ async def _catch_up(node: NodeContext, caught_up: set[Process]) -> None:
     while True:
         processes = node.active_peer().components.roster.processes().values()
         caught_up.update(
-            each for each in processes if stability.has_report_after(each.name, barrier)
+            each for each in processes if stability.poll_report_after(each.name, barrier)
         )
         ahead = [each.name for each in processes if each not in caught_up]
         if not ahead:

@@ -174,7 +174,7 @@ SCENARIO_MUTANTS = {
             "self._collect_key(key, kernel.context)",
         ),
         "stable-without-absent-disks": Bug(
-            "gossip.replication.stability:Stability._stable_context",
+            "gossip.replication.stability:Stability._advance_stability",
             "self.waits.absences.awaited()",
             "[]",
         ),
@@ -182,9 +182,9 @@ SCENARIO_MUTANTS = {
             "gossip.sharding.expiry:ShardExpiry.tombstone_bound", "if absent:", "if False:"
         ),
         "stable-before-earlier-puts-arrive": Bug(
-            "gossip.replication.stability:Stability._covered_context",
-            "progress.latest_report_within(self._store.context)",
-            "progress.reported",
+            "gossip.replication.stability:Stability._advance_report",
+            "progress.advance_covered_report(self._store.context)",
+            "progress.advance_covered_report(progress.reported)",
         ),
         "absences-share-one-budget": Bug(
             "gossip.replication.absence_waits:AbsenceWaits.end_exhausted",
