@@ -49,6 +49,8 @@ class OldLoans(RightsJob):
         heirs = self._heirs
         for replica in list(filter(heirs.is_held, heirs.expiring)):
             heir = heirs.heir_of(replica)
+            if heir is None:
+                continue
             match heirs.map.get_including_expired(replica + OWNER_SUFFIX):
                 case [str(lender)]:
                     heirs.write_will(replica, Will(heir, lender))

@@ -89,7 +89,7 @@ class AdmissionRequests:
         self,
         shared: PeerContext,
         is_searching: Callable[[], bool],
-        probe_relays: Mapping[str, str],
+        probe_relays: Mapping[str, str | None],
         random: Random,
     ) -> None:
         self._shared = shared
@@ -198,8 +198,8 @@ class AdmissionRequests:
 
     def _choose_relay(self, target: Claim, previous: Request) -> Claim | None:
         """Return the relay for the next request to `target`, or None for no indirect request."""
-        name = previous.relay or self._probe_relays.get(target.name, "")
-        proven = self._membership.get(name)
+        name = previous.relay or self._probe_relays.get(target.name)
+        proven = None if name is None else self._membership.get(name)
         # Alternate with random relays, because the proven relay may have lost its path.
         if proven is not None and proven.state is ALIVE and previous.attempts % 2 == 0:
             return proven

@@ -204,7 +204,7 @@ class Replication:
         return self.progress.members_with(context, Durability.SEEN)
 
     def poll_held_by_all(self, now: int) -> bool:
-        """Return whether every member that counts for stability is known to hold all local data."""
+        """Refresh the waits, and return whether all relevant members hold all local data."""
         context = self._store.context
         if not context:
             return True

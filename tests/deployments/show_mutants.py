@@ -164,9 +164,9 @@ SCENARIO_MUTANTS = {
     },
     "tombstones": {
         "stable-without-absent-members": Bug(
-            "gossip.replication.stability:Stability._stable_context",
-            "(*absent, *running)",
-            "running",
+            "gossip.replication.stability:Stability._advance_stability",
+            "names = absent + ",
+            "names = ",
         ),
         "eviction-collects-tombstones": Bug(
             "crdt.store.garbage_collector:GarbageCollector.evict",

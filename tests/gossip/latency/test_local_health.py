@@ -54,7 +54,7 @@ def test_late_wake_up_marks_the_member_as_lagging_until_the_next_ack() -> None:
     late = Timing.lan().late
     health = LocalHealth(Timing.lan())
     health.record_wakeup(SECOND, SECOND + late)
-    assert health.lagging_at == 0
+    assert health.lagging_at is None
     # This counts as late regardless of the timer's duration.
     health.record_wakeup(100 * SECOND, 100 * SECOND + late + 1)
     health.record_wakeup(200 * SECOND, 200 * SECOND)
@@ -63,12 +63,12 @@ def test_late_wake_up_marks_the_member_as_lagging_until_the_next_ack() -> None:
     assert health.lagging_at == 100 * SECOND + late + 1
     assert (sum(health.lag_histogram.counts), health.lag_histogram.total) == (3, 2 * late + 1)
     health.record_success()
-    assert health.lagging_at == 0
+    assert health.lagging_at is None
 
 
 def test_late_wake_ups_are_ignored_when_the_check_is_disabled() -> None:
     health = LocalHealth(Timing.lifeguard())
     assert not health.check_late(SECOND, 900 * SECOND, MILLISECOND)
     health.record_wakeup(SECOND, 900 * SECOND)
-    assert health.lagging_at == 0
+    assert health.lagging_at is None
     assert health.score == 0
