@@ -134,7 +134,7 @@ def restore(node: Handle, key: str) -> bool:
 
 
 def _complete_replicas(node: Handle, shard_id: int) -> list[str]:
-    placement = node._unpaused_peer().components.rebalancer.placement
+    placement = node._unpaused_peer().components.placement
     placement.refresh()
     return list(placement.complete_replica_members(shard_id))
 

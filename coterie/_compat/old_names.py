@@ -114,6 +114,7 @@ RENAMED_MEMBERS: dict[str, dict[str, str]] = {
         "changed_internal_keys": "queues.changed_internal_keys",
         "changed_rights": "queues.old_loans",
         "changed_since": "keys_changed_since",
+        "check_writes": "admit_writes",
         "compacted_log": "update_log.compacted",
         "comparer": "range_merger",
         "cut": "truncate_log",

@@ -36,7 +36,7 @@ def encode_manifest(peer: Peer, entries: int, taken_at: int, *, is_complete: boo
     `taken_at` is the time of the snapshot of the store. `is_complete` is the result of
     `has_complete_data` when the backup began.
     """
-    membership = peer.components.shared.membership
+    membership = peer.components.membership
     running = [membership.me, *membership.others()][:MAX_MANIFEST_MEMBERS]
     members = [(MEMBER_PREFIX + directory_id(claim.key), 1, claim.epoch) for claim in running]
     time = TIME_FIELD, 1, min(max(1, taken_at), MAX_COUNTER)

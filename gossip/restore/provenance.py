@@ -42,7 +42,7 @@ from .old_backups import source_without_manifest, without_unrecorded_imports
 
 def known_members(peer: Peer) -> list[Claim]:
     """Return the claims of all members that `peer` knows, whether or not they are running."""
-    membership = peer.components.shared.membership
+    membership = peer.components.membership
     # The restored claims are of members that are remembered, but missing from the member table.
     return [membership.me, *membership.claims(), *membership.restored_claims.values()]
 

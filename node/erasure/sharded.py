@@ -166,9 +166,10 @@ class ShardedErasure:
 
     def _is_applicable(self) -> bool:
         """Return whether any member may have a selected entry."""
-        shards = self._active_peer().components.rebalancer
+        components = self._active_peer().components
+        replicas = components.rebalancer.replicas
         # Shards are in use if any member has ever announced its part, or this member has replicas.
-        is_used = shards.placement.announcements.participants() or shards.replicas.by_shard
+        is_used = components.placement.announcements.participants() or replicas.by_shard
         return bool(is_used) and self._target.may_be_sharded
 
     def is_needed(self) -> bool:
@@ -291,7 +292,7 @@ class ShardedErasure:
         uncleared = self._uncleared()
         selectors = target.selectors(map_names(peer))
         # Members that have failed or left may return with their shards, so they get orders too.
-        absent = peer.components.rebalancer.placement.absent().keys() - self._clearance.cleared
+        absent = peer.components.placement.absent().keys() - self._clearance.cleared
         if selectors:
             peer.components.shard_eraser.write_orders(
                 sorted({*absent, *uncleared}), selectors, self._started_at
@@ -320,7 +321,7 @@ class ShardedErasure:
     def _uncleared(self) -> list[str]:
         """Return the running and the failed members that may still have a selected entry."""
         peer = self._active_peer()
-        peer.components.rebalancer.placement.refresh()
+        peer.components.placement.refresh()
         cleared = self._clearance.cleared
         roster = peer.components.roster
         return [name for name in roster.with_data_in_memory() if name not in cleared]
@@ -331,7 +332,7 @@ class ShardedErasure:
             return []
         uncleared = self._uncleared()
         # The cluster still expects these stopped members to return with their shards.
-        awaited = self._active_peer().components.rebalancer.placement.awaited()
+        awaited = self._active_peer().components.placement.awaited()
         return [
             *uncleared,
             *self.unnamed,

@@ -210,7 +210,7 @@ async def recover_orphans(
         await hand_off(member, on_announced)
 
     def on_announced() -> None:
-        peer.components.rebalancer.placement.is_recovering = False
+        peer.components.placement.is_recovering = False
 
     # A temporary member becomes ready on its own, and would end the node's wait for other members.
     while peer.lacks_initial_data:  # noqa: ASYNC110

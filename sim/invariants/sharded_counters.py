@@ -106,11 +106,11 @@ class ShardedCounterChecker:
         shard, _ = shard_key_of(key)
         views = set()
         for peer in peers:
-            placement = peer.components.rebalancer.placement
+            placement = peer.components.placement
             placement.refresh()
             if sum(map(placement.is_alive, placement.running)) < len(peers):
                 return None
             views.add((placement.participants_hash, *placement.preference_list(shard)))
         if len(views) != 1:
             return None
-        return views, [peer.components.rebalancer.placement.version for peer in peers]
+        return views, [peer.components.placement.version for peer in peers]

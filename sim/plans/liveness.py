@@ -182,9 +182,8 @@ def remove_lost_shard_holders(sim: Simulation, core: Collection[str]) -> bool:
     lost = [
         (node, name)
         for node, peer in peers.items()
-        for name in peer.components.rebalancer.placement.awaited()
-        if name not in names
-        and peer.components.rebalancer.placement.announcements.authors_of(name) - replicas
+        for name in peer.components.placement.awaited()
+        if name not in names and peer.components.placement.announcements.authors_of(name) - replicas
     ]
     for node, name in lost:
         sim._driver.checkers.report.exempt(Exemption.FORMER_NAME_AWAITED)
@@ -279,7 +278,7 @@ def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
     sim.run(period + max_in_flight_seconds(sim._driver.network.faults))
     sent = count_datagrams(sim, peers, period)
     # Members keep polling for shard replicas that are waiting for an unreachable member.
-    is_idle = not any(peer.components.rebalancer.placement.under_replicated() for peer in peers)
+    is_idle = not any(peer.components.placement.under_replicated() for peer in peers)
     # A plan can shorten the lifetime of session keys, and a new key is announced to all members.
     is_idle &= keys == [peer.components.channel.sessions.public for peer in peers]
     # A plan can also shorten the interval at which members renew their service records.

@@ -123,7 +123,7 @@ def _joins(peer: Peer, scale: Scale) -> Iterator[Size]:
     seed_watch = peer.components.seed_watch
     reconnect = peer.components.reconnect
     addresses = reconnect.addresses
-    closed_ports = reconnect.closed_ports
+    closed_ports = peer.components.closed_ports
     yield "vacated join addresses", len(seed_watch._vacated_at), 2 * scale.members
     yield "newly vacated join addresses", len(seed_watch._newly_vacated), 2 * scale.members
     yield "addresses to join", len(addresses.names), 2 * scale.members

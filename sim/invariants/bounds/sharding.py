@@ -24,7 +24,7 @@ def _placement(peer: Peer, scale: Scale) -> Iterator[Size]:
     known to have them.
     """
     departures = peer.components.rebalancer._departures
-    placement = peer.components.rebalancer.placement
+    placement = peer.components.placement
     announcements = placement.announcements
     yield "members with possibly lost shards", len(departures._possibly_lost), scale.members
     yield "shard holders without a disk", len(departures._diskless), scale.members

@@ -272,7 +272,7 @@ class ConvergenceChecker:
             return
         peers = current_peers(running_hosts(self._hosts, core))
         if not any(
-            peer.components.rebalancer.is_used or peer.components.rebalancer.placement.is_used
+            peer.components.rebalancer.is_used or peer.components.placement.is_used
             for peer in peers
         ):
             return  # Every disk that knew of the sharded map was lost.
@@ -283,7 +283,7 @@ class ConvergenceChecker:
         if len(core) == len(self._hosts):
             checked = shard_numbers.all_shards()
         for peer, complete in zip(peers, complete_masks, strict=True):
-            assigned = peer.components.rebalancer.placement.assigned_shards(peer.name) & checked
+            assigned = peer.components.placement.assigned_shards(peer.name) & checked
             rebalancer = peer.components.rebalancer
             stored = sum(1 << number for number in rebalancer.replicas.by_shard) & checked
             if stored != assigned or complete != assigned:
@@ -291,9 +291,9 @@ class ConvergenceChecker:
                 missing = (assigned & ~complete).bit_count()
                 yield f"{peer.name} has {surplus} surplus shards and is missing {missing}"
             # The limits of simulated peers do not count shards, so every replica fits.
-            if peer.components.rebalancer.placement.postponed:
+            if peer.components.placement.postponed:
                 yield f"{peer.name} lists postponed shards although they fit"
-        required = min(peers[0].components.rebalancer.placement.replication_factor, len(peers))
+        required = min(peers[0].components.placement.replication_factor, len(peers))
         tables = [peer.components.rebalancer.replicas.by_shard for peer in peers]
         for number in bit_positions(checked):
             summaries = [table[number].shard.summary() for table in tables if number in table]

@@ -16,7 +16,7 @@ the replication factor. After a leave or an exit, `_limit_copies` lowers it to w
 members can store, plus the failures so far.
 
 A host has a `peer` while its process runs or is leaving, and `host.running` excludes a leave.
-`rebalancer.placement` is one member's view of which members should store each shard.
+`components.placement` is one member's view of which members should store each shard.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class DurabilityChecker:
         exact_copies = self._count_replicas(key, write, or_later=False)
         copies = max(min(found, required), exact_copies)
         # Replicas beyond the replication factor are handed off.
-        self._copies[write] = min(copies, peer.components.rebalancer.placement.replication_factor)
+        self._copies[write] = min(copies, peer.components.placement.replication_factor)
 
     def _limits_of_leavers(self, writer: Host, network: Network, now: int) -> Iterator[int]:
         """Yield, for each leaving member, how many replicas can remain after its handoff.
@@ -134,7 +134,7 @@ class DurabilityChecker:
         if not rebalancer.replicas.by_shard:
             return
         # Each participant publishes a status, whose epoch identifies one start of the member.
-        statuses = rebalancer.placement.announcements.statuses
+        statuses = host.process.components.placement.announcements.statuses
         known = {(name, status.epoch) for name, status in statuses.items()}
         others = [other.process for other in self._hosts if other.running and other is not host]
         recipients = sum((p.name, p.components.membership.me.epoch) in known for p in others)
@@ -161,7 +161,7 @@ class DurabilityChecker:
         if host.peer is None or host.peer.phase == "running":
             return len(others)
         reachable = sum(can_hand_off(host, other, network, now) for other in others)
-        wanted = min(len(others), host.peer.components.rebalancer.placement.replication_factor)
+        wanted = min(len(others), host.peer.components.placement.replication_factor)
         self._report.exempt(Exemption.HANDOFF_IN_PARTITION, when=reachable < wanted)
         return reachable
 
@@ -182,14 +182,14 @@ class DurabilityChecker:
         peers = [host.process for host in self._hosts if host.running]
         # A member that does not take part yet reports that nothing is missing.
         is_known = all(
-            p.components.rebalancer.is_used and p.components.rebalancer.placement.knows_participants
+            p.components.rebalancer.is_used and p.components.placement.knows_participants
             for p in peers
         )
         if (
             peers
             and is_known
             and not self._has_undetected_failure(peers)
-            and not any(peer.components.rebalancer.placement.under_replicated() for peer in peers)
+            and not any(peer.components.placement.under_replicated() for peer in peers)
             and not any(map(self._is_only_on_disks, self._writes))
         ):
             self._failed_processes.clear()
@@ -278,5 +278,5 @@ def _is_on_disk(host: Host, key: str, write: Write) -> bool:
 
 def _required_replicas(peer: Peer, key: str) -> int:
     """Return the number of replicas that `key` needs, according to `peer`."""
-    placement = peer.components.rebalancer.placement
+    placement = peer.components.placement
     return min(placement.replication_factor, len(placement.preference_list(shard_number(key))))

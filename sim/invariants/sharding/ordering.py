@@ -188,7 +188,7 @@ class WriteOrder:
 
         The name alone proves nothing, because members that have never met may have the same name.
         """
-        announcements = peer.components.rebalancer.placement.announcements
+        announcements = peer.components.placement.announcements
         if host.member not in announcements.participants():
             return False
         # These are the processes that published the shard announcements under this name.

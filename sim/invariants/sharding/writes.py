@@ -218,7 +218,7 @@ class MissedWrites:
     def _is_separate(self, peer: Peer, key: str, write: Write) -> bool:
         """Return whether `peer` started a new cluster, and never met a member that has `write`."""
         # An inventory is a participant's published list of the shards that it stores.
-        inventories = peer.components.rebalancer.placement.announcements.inventories
+        inventories = peer.components.placement.announcements.inventories
         for host in self._hosts:
             may_have_write = host.peer is None or has_write(host.peer, key, write)
             if may_have_write and (

@@ -55,11 +55,12 @@ class InterruptedTransfer(BulkScenario):
         receiver = self._orchestrator.spawn(self._fleet.new_host(), 0)
         with record_calls("gossip.sharding.transfers.Transfers._merge") as merges:
             await wait_for_moment(self._timeline, lambda: _count_stored(receiver), "the join")
-            rebalancer = receiver.runtime.peer.components.rebalancer
-            assigned = rebalancer.placement.assigned_shards(receiver.name)
+            components = receiver.runtime.peer.components
+            assigned = components.placement.assigned_shards(receiver.name)
             total = sum(has_shard(assigned, locate(NAME, key)[0]) for key in entries)
             await self._wait_until_inside("the transfer", lambda: _count_stored(receiver), total)
-        senders = [sender for transfers, sender, _ in merges if transfers is rebalancer._transfers]
+        own_transfers = components.rebalancer._transfers
+        senders = [sender for transfers, sender, _ in merges if transfers is own_transfers]
         victim = self._find_member(senders[-1]) if target == "shard source" else receiver
         await self._strike(victim, fault)
 

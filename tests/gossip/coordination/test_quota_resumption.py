@@ -250,7 +250,7 @@ def test_resuming_process_and_acceptor_wait_for_their_commits(slow):
     assert cluster.hit("n1", RATE // 2)
     cluster.stop("n0")
     cluster.start("n0", wait=False)
-    commits = cluster.net.peers[slow].commits
+    commits = cluster.net.peers[slow].components.commits
     commits.is_disk_busy = True
     cluster.net.run(8)
     assert cluster.drain() == 0

@@ -17,13 +17,13 @@ def test_absent_member_can_be_expelled():
     net.peer("n1", join=[address_of("n0")], recovered=disks["n1"])
     net.until(lambda: [member.name for member in one.components.roster.absent()] == ["n2"], 60)
 
-    one.keys.expel(["n2"], NEW, net.now)
+    one.components.keys.expel(["n2"], NEW, net.now)
     one._finish_step(net.now)
     net.perform_effects(one)
-    net.until(lambda: not one.keys.unsynced_members(), 5)
+    net.until(lambda: not one.components.keys.unsynced_members(), 5)
     assert one.components.roster.absent() == ()
     net.peer("n2", join=[address_of("n0")], recovered=disks["n2"])
     net.run(20)
     for name in ("n0", "n1"):
         assert net.views()[name] == {"n0": "alive", "n1": "alive", "n2": "left"}
-    assert NEW not in net.peers["n2"].keys.ring.secrets
+    assert NEW not in net.peers["n2"].components.keys.ring.secrets

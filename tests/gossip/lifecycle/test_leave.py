@@ -161,8 +161,8 @@ def test_confirmation_ends_when_its_member_restarts() -> None:
 
     net.kill("n1")
     restarted = net.peer("n1", join=[address_of("n0")])
-    epoch = restarted.components.shared.membership.me.epoch
-    while leaver.components.shared.membership.get("n1").epoch != epoch:
+    epoch = restarted.components.membership.me.epoch
+    while leaver.components.membership.get("n1").epoch != epoch:
         net.step()
     assert not restarted.set("s")
     assert handoff.may_lack_data(goal, net.now)
@@ -199,5 +199,5 @@ def test_member_that_restarts_late_in_a_leave_gets_time_to_confirm_the_data(down
     net.leave(leaver)
     net.run(downtime)
     net.peer("n1", join=[address_of("n0")], recovered=net.disks["n1"])
-    net.until(lambda: leaver.components.shared.membership.me.state is LEFT, 25)
+    net.until(lambda: leaver.components.membership.me.state is LEFT, 25)
     assert leaver.components.handoff.has_confirmed_any("n1")

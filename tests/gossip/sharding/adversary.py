@@ -122,10 +122,7 @@ class World:
     def under_replicated_count(self):
         """Return the highest number of under-replicated shards that any running member reports."""
         return max(
-            (
-                peer.components.rebalancer.placement.under_replicated().bit_count()
-                for peer in self.running()
-            ),
+            (peer.components.placement.under_replicated().bit_count() for peer in self.running()),
             default=0,
         )
 
@@ -312,11 +309,11 @@ class World:
             self.force_out_departed()
         running = self.running()
         for number in range(SHARDS):
-            holders = sorted(running[0].shards.placement.holders(number))
+            holders = sorted(running[0].components.placement.holders(number))
             copies = {
-                p.name: p.shards.replicas.by_shard[number]
+                p.name: p.components.rebalancer.replicas.by_shard[number]
                 for p in running
-                if number in p.shards.replicas.by_shard
+                if number in p.components.rebalancer.replicas.by_shard
             }
             there = {
                 name: self.net.peers[name].components.rebalancer.replicas.is_complete(number)

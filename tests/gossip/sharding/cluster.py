@@ -27,7 +27,7 @@ class ShardedCluster:
         outcome = []
         full = encode_key(key)
         until = self.net.now + round(timeout * SECOND)
-        self[name].sharded.put(
+        self[name].components.shard_coordinator.put(
             shard_of(full), full, value, 0, until, self.net.now,
             lambda error, _: outcome.append(error),
         )  # fmt: skip
@@ -40,7 +40,7 @@ class ShardedCluster:
         outcome, full = [], [encode_key(key) for key in keys]
         until = self.net.now + round(timeout * SECOND)
         locations = [(shard_of(key), key) for key in full]
-        self[name].sharded.get(
+        self[name].components.shard_coordinator.get(
             locations, until, self.net.now, lambda found, _: outcome.append(found)
         )
         self.settle(name)
@@ -59,7 +59,7 @@ class ShardedCluster:
         """Return whether every shard has a complete replica on each holder, and none elsewhere."""
         running = [peer for peer in self.net.peers.values() if peer.phase == "running"]
         for number in range(shard_numbers.SHARDS):
-            holders = running[0].components.rebalancer.placement.holders(number)
+            holders = running[0].components.placement.holders(number)
             stored_on = [
                 p.name for p in running if number in p.components.rebalancer.replicas.by_shard
             ]

@@ -16,7 +16,7 @@ def test_newcomer_keeps_the_status_of_a_holder_that_it_has_never_known():
         newcomer.store.join(decode_fragment(message))
     net.run(5)
 
-    announcements = newcomer.components.rebalancer.placement.announcements
+    announcements = newcomer.components.placement.announcements
     announcements.collect_garbage()
     assert "n0" in announcements.statuses
 
@@ -26,12 +26,12 @@ def test_shards_do_not_wait_for_the_former_name_of_a_running_holder():
     assert cluster.put("n0", "key", 1) is None
     cluster.net.until(cluster.is_balanced, 30)
     net = cluster.net
-    placement = cluster["n0"].components.rebalancer.placement
+    placement = cluster["n0"].components.placement
     net.cut({"n1"})
     net.until(lambda: "n1" in placement.awaited(), 30)
     # The holder restarts and is renamed during the partition, so n0 sees no rename.
     holder = net.peer("n1", recovered=dict(net.disks["n1"]))
-    announcements = holder.components.rebalancer.placement.announcements
+    announcements = holder.components.placement.announcements
     net.until(lambda: holder.store.replica in announcements.authors_of("n1"), 60)
     holder.components.membership.rename("renamed", net.now)
     net.heal()

@@ -46,7 +46,9 @@ class Pair(ShardedCluster):
         super().__init__(2)
         assert self.put("n0", "k", 1) is None
         self.net.until(self.is_balanced, 20)
-        self.first, self.second = (self[n] for n in self["n0"].shards.placement.preference_list(0))
+        self.first, self.second = (
+            self[n] for n in self["n0"].components.placement.preference_list(0)
+        )
 
     def request(self, body):
         """Pass `body` to `first` as a request from `second`, and return the list of responses."""
@@ -395,7 +397,7 @@ def test_write_to_an_entry_with_the_maximum_timestamp_fails(operation):
     pair, outcomes = Pair(), []
     pair.request(msgpack.packb([RequestType.REPLICATE, 0, foreign_shard(MAX_TIMESTAMP).leaf(KEY)]))
     now = pair.net.now
-    pair.first.sharded.put(
+    pair.first.components.shard_coordinator.put(
         0, KEY, 2, 0, now + SECOND, now, lambda got, _: outcomes.append(got), operation=operation
     )
     pair.check_replicas()

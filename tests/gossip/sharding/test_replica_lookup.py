@@ -42,7 +42,7 @@ class Scenario:
 
     def __init__(self, cluster):
         self.cluster = cluster
-        order = cluster[AGGREGATOR].components.rebalancer.placement.preference_list(0)
+        order = cluster[AGGREGATOR].components.placement.preference_list(0)
         self.holder, *_, self.bystander, self.fallback = (
             cluster[name] for name in order if name != AGGREGATOR
         )
@@ -106,7 +106,7 @@ def test_poll_that_began_before_the_request_is_not_used(cluster, sent):
 @pytest.mark.slow
 def test_lookup_lists_the_shards_that_a_member_awaits(cluster):
     scenario, entries = Scenario(cluster), {}
-    scenario.fallback.components.rebalancer.placement.awaited = lambda: {"absent": 1}
+    scenario.fallback.components.placement.awaited = lambda: {"absent": 1}
     scenario.holder.components.rebalancer._lookup.request(
         1, lambda found, _: entries.update(found), cluster.net.now
     )

@@ -124,8 +124,8 @@ def test_reads_and_listings_send_a_large_value_alone():
     peer = populated_cluster(1, entries=1)["n0"]
     keys = [encode_key("xa"), encode_key("xb")]
     for key, size in zip(keys, (9000, 2 * MIB), strict=True):
-        peer.shards.replicas.write(0, key, bytes(size), 1)
-    reader = peer.sharded.reader
+        peer.components.rebalancer.replicas.write(0, key, bytes(size), 1)
+    reader = peer.components.shard_coordinator.reader
     responses = []
     request = ReadRequest([(0, key) for key in keys], [[], []], 0)
     reader._on_read(request, 0, lambda results, _: responses.append(len(results)), 0)
@@ -149,7 +149,7 @@ def test_shard_that_cannot_move_holds_up_no_other(monkeypatch, is_leaving):
         "coterie.gossip.sharding.rebalancing.urgency",
         lambda _placement, _me, shard: Urgency.IN_MEMORY if shard == stuck else Urgency.ON_DISK,
     )
-    replicas = cluster.net.peer("n1", join=[address_of("n0")]).shards.replicas
+    replicas = cluster.net.peer("n1", join=[address_of("n0")]).components.rebalancer.replicas
     if is_leaving:
         cluster["n0"].components.rebalancer.leave(cluster.net.now, lambda _: None)
         cluster.settle("n0")

@@ -109,13 +109,13 @@ def test_bounded_counter_does_not_wait_for_the_scheduled_push(net):
 @pytest.mark.parametrize("stall", [0.3, 1.5])
 def test_handoff_waits_for_the_commit_of_the_member_that_stays(net, stall):
     leaver, stayer = net.peers.values()
-    stayer.commits.is_disk_busy = True
+    stayer.components.commits.is_disk_busy = True
     leaver.map("m")["key"] = 1
     net.leave(leaver)
     net.run(stall)
     assert stayer.map("m")["key"] == 1
     assert leaver.phase == "leaving"
-    stayer.commits.is_disk_busy = False
+    stayer.components.commits.is_disk_busy = False
     net.until(lambda: leaver.phase == "left", 0.5)
     assert committed(stayer).covers(leaver.context())
 
@@ -124,7 +124,7 @@ def test_stalled_disk_of_one_member_does_not_delay_a_handoff(net):
     net.peer("n2", recovered={}, join=[address_of("n0")])
     net.until(net.has_converged, 30)
     leaver, stalled, _ = net.peers.values()
-    stalled.commits.is_disk_busy = True
+    stalled.components.commits.is_disk_busy = True
     leaver.map("m")["key"] = 1
     net.leave(leaver)
     net.until(lambda: leaver.phase == "left", 0.3)

@@ -45,7 +45,7 @@ def test_backup_restores_sharded_maps_durably_into_another_cluster(tmp_path):
         assert 3500 < ends[b"k"] <= 3601
         assert nodes[0].counter("plain").value == 1
         assert map_names(nodes[0]) == ["m", "short"]
-        assert not on_peer(nodes[0], lambda peer: peer.components.rebalancer.placement.absent())
+        assert not on_peer(nodes[0], lambda peer: peer.components.placement.absent())
 
 
 def test_restore_forgets_a_member_of_the_backup_that_was_forced_to_leave(tmp_path):
@@ -58,7 +58,7 @@ def test_restore_forgets_a_member_of_the_backup_that_was_forced_to_leave(tmp_pat
     with cluster("x") as (x,):
         x.restore(tmp_path / "backup")
         assert x.sharded("m").get("k") == 1
-        assert not on_peer(x, lambda peer: peer.components.rebalancer.placement.absent())
+        assert not on_peer(x, lambda peer: peer.components.placement.absent())
 
 
 def test_shard_that_exceeds_a_transfer_is_backed_up_and_restored(tmp_path, monkeypatch):

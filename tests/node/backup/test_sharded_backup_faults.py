@@ -9,7 +9,7 @@ from tests.node.simulated_shards import ENTRIES, contents, fill, simulated
 
 
 def participants(node):
-    return internal_api.peer(node).components.rebalancer.placement.announcements.participants()
+    return internal_api.peer(node).components.placement.announcements.participants()
 
 
 @pytest.mark.parametrize("lose_disk", [False, True])
@@ -132,7 +132,7 @@ async def test_backup_of_the_same_cluster_restores_unseen_announcements(tmp_path
         await cluster["n1"].backup(tmp_path / "backup", sharded=False)
         await cluster["n0"].restore(tmp_path / "backup")
         restored, original = (
-            internal_api.peer(cluster[name]).rebalancer.placement.announcements.statuses["n2"]
+            internal_api.peer(cluster[name]).components.placement.announcements.statuses["n2"]
             for name in ("n0", "n1")
         )
         assert restored == original

@@ -180,7 +180,7 @@ async def test_loss_is_reported_only_for_shards_with_entries(content):
         await trio.sleep(15)
         survivor = cluster[min({*cluster.names} - victims)]
         assert not survivor.shards().lacking
-        assert bool(internal_api.peer(survivor).losses.names()) == (content == "entry")
+        assert bool(internal_api.peer(survivor).components.losses.names()) == (content == "entry")
 
 
 # Lagging replicas.

@@ -73,7 +73,7 @@ async def test_other_members_stand_in_until_the_shards_have_shrunk():
         await trio.sleep(2)
         pages = cluster["n0"].sharded("m")
         assert {len(pages.holders(key)) for key in PAGES} == {2}
-        (finding,) = check_availability(cluster["n0"]._runtime.peer.components.rebalancer.placement)
+        (finding,) = check_availability(cluster["n0"]._runtime.peer.components.placement)
         assert "do not fit on n3" in str(finding)
         for key in [key for key in PAGES if "n3" not in pages.holders(key)]:
             await pages.put(key, "x" * 2000)

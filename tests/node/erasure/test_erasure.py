@@ -130,7 +130,7 @@ async def test_erasure_waits_only_for_the_absent_disk_until_it_is_declared_gone(
         assert await nodes[0].erase("people", "ann@x") == Erasure(complete=True, waiting=())
         for node in nodes:
             assert not is_on_disk(node, b"ann@x")
-            assert not internal_api.peer(node).components.rebalancer.placement.absent()
+            assert not internal_api.peer(node).components.placement.absent()
         with pytest.raises(ValueError, match="has no absent data directory"):
             nodes[0].force_leave("n1", disk_gone=True)
 

@@ -17,7 +17,7 @@ ENTRIES = {f"k{number}": number for number in range(50)}
 
 
 def is_recovering(node):
-    return on_peer(node, lambda peer: peer.components.rebalancer.placement.is_recovering)
+    return on_peer(node, lambda peer: peer.components.placement.is_recovering)
 
 
 @pytest.mark.parametrize("survivor", ["", "fork-3"])
@@ -40,7 +40,7 @@ def test_shards_of_forked_workers_are_recovered_however_short_a_leave_is(
         assert node.sharded("m").get_many(ENTRIES, timeout=30) == ENTRIES
         until(lambda: node.shards().held == 1024, 30)
         until(
-            lambda: not on_peer(node, lambda peer: peer.components.rebalancer.placement.absent()),
+            lambda: not on_peer(node, lambda peer: peer.components.placement.absent()),
             30,
         )
         assert (node.shards().entries, node.shards().copies) == (len(ENTRIES), 1)
