@@ -48,7 +48,15 @@ DEPENDENCY_TESTS = (
 
 QUICK_FILTER = "not (extra_bench or extra_dask or vanished)"
 
-FAST_TIER = ("-n", "auto", "--dist", "loadfile", "-m", "fast and not long", "@tests/fast_tier.txt")
+HAS_WORKER_COUNT = any(
+    option.startswith(("-n", "--numprocesses"))
+    for option in os.environ.get("PYTEST_ADDOPTS", "").split()
+)
+
+WORKERS = () if HAS_WORKER_COUNT else ("-n", "auto")
+"""An option on the command line would overrule the number of workers in `PYTEST_ADDOPTS`."""
+
+FAST_TIER = (*WORKERS, "--dist", "loadfile", "-m", "fast and not long", "@tests/fast_tier.txt")
 
 
 def run(*command):

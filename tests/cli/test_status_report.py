@@ -58,11 +58,15 @@ def test_status_contains_every_statistic(agent):
     assert statistics.keys() == {field.name for field in fields(Statistics)}
 
 
+def test_every_exported_drop_reason_is_explained():
+    assert {*DROP_REASONS} <= DROP_CAUSES.keys()
+
+
 @pytest.mark.source_dependent
-def test_every_drop_reason_is_explained():
+def test_every_drop_reason_in_the_source_is_explained():
     in_source = strings_in_source(GOSSIP, r'(?:Dropped\(|drops\[)"[^"]+"')
     assert {"unopened", "unpaired", "refusal unknown"} <= in_source
-    assert in_source | {*DROP_REASONS} <= DROP_CAUSES.keys()
+    assert in_source <= DROP_CAUSES.keys()
 
 
 @pytest.mark.source_dependent

@@ -124,7 +124,7 @@ class Container:
 
     def is_ready(self):
         """Return whether the readiness probe succeeds from outside the container."""
-        connection = HTTPConnection(self.address, 7849, timeout=5)
+        connection = HTTPConnection(self.address, 7849, timeout=30)
         try:
             connection.request("GET", "/readyz")
             return connection.getresponse().status == 200

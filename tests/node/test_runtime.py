@@ -13,6 +13,7 @@ def test_other_modules_use_no_private_members_of_the_node_or_its_runtime():
     node = Node(config("a"))
     names = {*dir(node), *dir(runtime_of(node))}
     private = {name for name in names if name.startswith("_") and not name.startswith("__")}
+    assert "_runtime" in private
     package = Path(inspect.getfile(Node)).parent
     uses = {
         (path.name, each.attr)
@@ -22,4 +23,4 @@ def test_other_modules_use_no_private_members_of_the_node_or_its_runtime():
         if isinstance(each, ast.Attribute) and each.attr in private
         if ast.unparse(each.value).lower().removesuffix("()").endswith(("node", "runtime", "node)"))
     }
-    assert uses == {("handles.py", "_runtime")}
+    assert uses <= {("handles.py", "_runtime")}

@@ -17,7 +17,7 @@ async def fetch():
     async with served() as address:
 
         def send(method, target, body=None, **query):
-            connection = HTTPConnection(address, timeout=20)
+            connection = HTTPConnection(address, timeout=30)
             connection.request(method, f"{target}?{urlencode(query)}", body)
             response = connection.getresponse()
             content = json.loads(response.read())

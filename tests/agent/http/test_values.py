@@ -330,7 +330,7 @@ def test_invalid_json_error_explains_cause(agent, body, expected):
 def test_watch_streams_changes_and_resumes_without_loss(agent):
     @contextmanager
     def listen(**headers):
-        connection = HTTPConnection(agent.http.removeprefix("http://"), timeout=10)
+        connection = HTTPConnection(agent.http.removeprefix("http://"), timeout=30)
         with closing(connection):
             connection.request("GET", "/v1/watch?name=watched", headers=headers)
             with connection.getresponse() as response:

@@ -1,5 +1,6 @@
 """The commands that messages suggest work when they are pasted."""
 
+import ast
 import re
 import shlex
 import tomllib
@@ -32,7 +33,9 @@ def test_no_message_installs_coterie_from_pypi():
     pattern = re.compile(r"pip install (--\S+ )?['\"]?coterie(?!\S* @)")
     for package in "adapters agent bench cli coterie examples node sim".split():
         for path in (ROOT / package).rglob("*.py"):
-            assert not pattern.search(path.read_text("utf-8")), path
+            for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+                if isinstance(node, ast.Constant) and isinstance(node.value, str):
+                    assert not pattern.search(node.value), path
 
 
 def test_options_are_added_only_to_commands_that_contact_a_member():

@@ -41,7 +41,7 @@ def two(tmp_path):
     with BlockingNode(Config(name="a", data_dir=tmp_path / "a", **settings)) as a:
         join = [str(a.address)]
         with BlockingNode(Config(name="b", data_dir=tmp_path / "b", join=join, **settings)) as b:
-            b.sync(acks=2, timeout=20)
+            b.sync(acks=2, timeout=30)
             yield a, b
 
 

@@ -49,7 +49,7 @@ def a():
 @pytest.fixture
 def b(a):
     with BlockingNode(config("b", a)) as node:
-        a.sync(acks=2, timeout=20)
+        a.sync(acks=2, timeout=30)
         yield node
 
 

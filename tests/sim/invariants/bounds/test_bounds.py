@@ -92,7 +92,10 @@ def attributes_read_by_bounds(host: Any, classes: set[type]) -> set[str]:
 
 
 def unlimited_collections(host: Any) -> set[str]:
-    """Return the collections of `host` that are neither measured nor exempt under any name."""
+    """Return the collections of `host` that are neither measured nor exempt under any name.
+
+    A collection counts as measured if `bounds` reads it, even only to compute another row's limit.
+    """
     found = list(collections_of(host.peer, set()))
     assert len(found) > 40
     measured = attributes_read_by_bounds(host, {type(owner) for owner, _ in found})
