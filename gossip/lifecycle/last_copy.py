@@ -96,13 +96,12 @@ class LastCopy:
             return
         self._reconnect.addresses.check_local_ports(self._addresses)
         self._reconnect.ask(self._addresses)
+        # The check of the local ports may have found some addresses closed.
+        self.update(now)
         may_respond = any(other.state is ALIVE for other in self._handoff.remaining_members())
         usual_wait = self._timing.leave_timeout // 3 if may_respond else 2 * interval
-        if waited >= usual_wait:
-            # The check of the local ports may have found some addresses closed.
-            self.update(now)
-            if self.awaits_silent_address(now):
-                self._warnings.warn("awaiting successor", now, self._addresses[0])
+        if waited >= usual_wait and self.awaits_silent_address(now):
+            self._warnings.warn("awaiting successor", now, self._addresses[0])
 
     # Warning the operator.
 
