@@ -47,9 +47,10 @@ class GeneratedMethods(griffe.Extension):
         for class_name in "node.BlockingNode", "node.AsyncioNode":
             cls = pkg[class_name].final_target
             for member in list(cls.all_members.values()):
-                # The source has an assignment such as `sync = awaitable(Node.sync)`.
+                # The source has an assignment such as `sync = awaitable(Node.sync)`, possibly with
+                # further arguments.
                 assigned = str(member.value) if member.is_attribute else ""
-                if wrapper := re.fullmatch(r"(\w+)\(Node\.(\w+)\)", assigned):
+                if wrapper := re.fullmatch(r"(\w+)\(Node\.(\w+)(?:, .+)?\)", assigned):
                     method = copy(pkg["node.Node"].final_target[wrapper[2]])
                     method.labels = {"async"} if wrapper[1] == "awaitable" else set()
                     cls.set_member(member.name, method)
