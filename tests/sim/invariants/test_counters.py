@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from coterie.gossip.counters.adoptions import Adoptions
+from coterie.sim import Faults
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import Outcome, run_plan
 from tests.sim import broken_data
@@ -119,3 +120,30 @@ def test_horizon_does_not_excuse_stranding_saved_increments(monkeypatch):
     outcome = run_plan(plan)
     assert invariants(outcome) == {"rights"}
     assert "5 rights of visitors are stranded" in str(outcome.violations[0])
+
+
+@pytest.mark.parametrize("heal_all", [False, True])
+def test_rights_of_a_killed_leaver_wait_for_the_heir_in_its_will(heal_all):
+    """The leaver n2 is killed after it has committed a will for n0, and n0 is then cut off."""
+    steps = (
+        Step(4.0, *change("increment", "n2", type="bounded", amount=5)),
+        # The handoff of this write outlasts the commit of the will.
+        Step(7.999, *change("increment", "n2", type="bounded", amount=1)),
+        Step(8.0, "leave", {"node": "n2"}),
+        Step(8.15, "restart", {"node": "n2"}),
+        Step(8.15, *PARTITION),
+    )
+    # With this seed, the final check cuts off n0 unless `heal_all` is set.
+    plan = Plan(
+        nodes=3,
+        seconds=12.0,
+        seed=5,
+        faults=Faults(delay=0.05),
+        settle=30.0,
+        heal_all=heal_all,
+        steps=steps,
+    )
+    outcome = run_plan(plan)
+    assert ("n0" in outcome.core) == heal_all
+    assert invariants(outcome) == set()
+    assert outcome.simulation["n2"].bounded("visitors").rights == (6 if heal_all else 0)
