@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from coterie import AsyncioNode, Node
+from coterie.node import CopiesUnreachable
 from coterie.node.coordination import sharded
 from coterie.node.coordination.sharded import MAX_CLEANUP_WRITE_SECONDS
 from coterie.node.threaded import asyncio_node
@@ -242,5 +243,65 @@ def test_forked_child_forgets_the_cleanup_writes_of_its_parent():
             await trio.sleep(0.005)
             assert len(sharded._cleanup_writes) == 1
             assert in_child(lambda: len(sharded._cleanup_writes)) == "0"
+
+    run(scenario, seed=1)
+
+
+@on_both_backends
+async def test_cancelled_later_write_does_not_drop_a_cleanup_write():
+    """The delete is lost at first, so only its retry can remove the entry."""
+
+    async def cancel_after(scope, iterations):
+        for _ in range(iterations):
+            await anyio.lowlevel.checkpoint()
+        scope.cancel()
+
+    async with remote_key() as (cluster, name, entries):
+        for iterations in (1, 2, 3):
+            await entries.put("key", "first")
+            cluster.partition({name})
+            async with anyio.create_task_group() as group:
+                group.start_soon(clean_up, partial(entries.delete, "key"))
+                await anyio.sleep(0.005)
+                with anyio.CancelScope() as scope:
+                    group.start_soon(cancel_after, scope, iterations)
+                    await entries.put("key", "later")
+                cluster.heal()
+            assert await entries.get("key") is None
+
+
+@on_both_backends
+async def test_wait_for_a_cleanup_write_counts_toward_the_timeout_of_a_later_write():
+    async with remote_key() as (cluster, name, entries):
+        cluster.partition({name})
+        for timeout in (0.2, 1.5):
+            async with anyio.create_task_group() as group:
+                group.start_soon(clean_up, partial(entries.delete, "key"))
+                await anyio.sleep(0.005)
+                started = anyio.current_time()
+                with pytest.raises(CopiesUnreachable):
+                    await entries.put("key", "later", timeout=timeout)
+                assert anyio.current_time() - started == pytest.approx(timeout, abs=0.05)
+
+
+@on_both_backends
+async def test_cleanup_writes_of_one_key_share_the_time_limit():
+    async with remote_key() as (cluster, name, entries):
+        cluster.partition({name})
+        started = anyio.current_time()
+        async with anyio.create_task_group() as group:
+            for _ in range(20):
+                group.start_soon(clean_up, partial(entries.delete, "key"))
+        assert anyio.current_time() - started == pytest.approx(MAX_CLEANUP_WRITE_SECONDS, abs=0.05)
+
+
+def test_cleanup_write_is_sent_although_a_blocked_loop_has_used_up_its_time(monkeypatch):
+    monkeypatch.setattr(sharded, "MAX_CLEANUP_WRITE_SECONDS", 0)
+
+    async def scenario():
+        async with remote_key() as (_, _, entries):
+            await clean_up(partial(entries.delete, "key"))
+            await trio.sleep(2)
+            assert await entries.get("key") is None
 
     run(scenario, seed=1)
