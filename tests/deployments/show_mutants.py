@@ -329,7 +329,7 @@ SCENARIO_MUTANTS = {
         ),
     },
     "restores": {
-        # Each of these three fixes alone keeps the writes replicating after a cancellation.
+        # Each of these four safeguards alone keeps the writes replicating after a cancellation.
         "writes-await-a-cancelled-restore": Bugs(
             Bug("node.backup.restore:_merge_store", "cancel_shielded_checkpoint", "checkpoint"),
             Bug(
@@ -341,6 +341,11 @@ SCENARIO_MUTANTS = {
                 "crdt.store.batch:_dependencies_up_to",
                 "if context.holds(",
                 "if (replica, last) not in context or context.holds(",
+            ),
+            Bug(
+                "gossip.replication.pull_responses:LogResponse._lacks_required_batches",
+                "bool(dependencies)",
+                "False",
             ),
         ),
     },
