@@ -329,24 +329,10 @@ SCENARIO_MUTANTS = {
         ),
     },
     "restores": {
-        # Each of these four safeguards alone keeps the writes replicating after a cancellation.
-        "writes-await-a-cancelled-restore": Bugs(
-            Bug("node.backup.restore:_merge_store", "cancel_shielded_checkpoint", "checkpoint"),
-            Bug(
-                "gossip.replication.restore:BackupRestore.merge_next_range",
-                "if high is None:",
-                "if not low:",
-            ),
-            Bug(
-                "crdt.store.batch:_dependencies_up_to",
-                "if context.holds(",
-                "if (replica, last) not in context or context.holds(",
-            ),
-            Bug(
-                "gossip.replication.pull_responses:LogResponse._lacks_required_batches",
-                "bool(dependencies)",
-                "False",
-            ),
+        "cancelled-merge-never-ends": Bug(
+            "node.backup.restore:_merge_store",
+            "merge.end(",
+            "trio.current_effective_deadline() < 0 or merge.end(",
         ),
     },
 }
