@@ -160,9 +160,12 @@ async def test_index_from_another_agent_does_not_raise_the_index_of_an_equal_lis
         assert second.index == modify_index(second, "app/key")
 
 
-async def test_forgotten_deletion_still_raises_the_first_index_of_a_list(monkeypatch):
+@pytest.mark.parametrize("has_served_list", [False, True])
+async def test_forgotten_deletion_still_raises_the_index_of_a_list(monkeypatch, has_served_list):
     monkeypatch.setattr(kv, "MAX_TRACKED_DELETIONS", 1)
     async with discovery_agent() as agent:
+        if has_served_list:
+            await agent.http_request("GET", "kv/app/?recurse")
         for key in ("other", "app/old", "app/new"):
             await agent.put(f"kv/{key}", 1)
         for key in ("app/old", "other"):

@@ -8,7 +8,7 @@ from coterie.sim.app import SimulatedCluster, run
 
 
 @pytest.mark.parametrize("timeout", [7, 14])
-def test_each_round_has_as_much_time_as_the_delay_before_it(monkeypatch, timeout):
+def test_last_round_has_as_much_time_as_the_delay_before_it(monkeypatch, timeout):
     request_confirmations = coordinator._request_confirmations
     rounds = []
 
