@@ -29,6 +29,6 @@ and the other sources of nondeterminism that `docs/reference/simulator.md` lists
 
 from coterie.sim.app.cluster import SimulatedCluster
 from coterie.sim.app.runner import Outcome, run
-from coterie.sim.app.system import CrashedError
+from coterie.sim.app.verdicts import CrashedError
 
 __all__ = ["CrashedError", "Outcome", "SimulatedCluster", "run"]

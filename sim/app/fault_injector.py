@@ -118,6 +118,8 @@ class FaultInjector:
                     if self._ended.is_set():
                         break
                     self._run.faults.append(fault)
+                    if fault in self._run.unreached:
+                        self._run.unreached.remove(fault)
                     nursery.start_soon(self._apply_unless_in_use, fault)
 
     async def _apply_unless_in_use(self, fault: Fault) -> None:
@@ -158,6 +160,9 @@ class FaultInjector:
                 await self._restart_after(name, fault.seconds)
             else:
                 self._in_use.remove(name)
+                # The block has ended while the crash was waiting for a write.
+                if self._ended.is_set() and self._run.schedule is not None:
+                    self._run.unreached.append(fault)
 
     def _host(self, name: str) -> AppHost:
         return look_up_node(name, self._hosts)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Iterable, Iterator
 from traceback import StackSummary
@@ -19,6 +20,13 @@ def awaited_frames(coroutine: Any) -> Iterator[FrameType]:
     """Yield the frames of a suspended coroutine, outermost first."""
     while (frame := getattr(coroutine, "cr_frame", None)) is not None:
         yield frame
+        coroutine = coroutine.cr_await
+
+
+def held_values(coroutine: Any) -> Iterator[object]:
+    """Yield the variables of a suspended coroutine, and the exceptions that it is propagating."""
+    while getattr(coroutine, "cr_frame", None) is not None:
+        yield from gc.get_referents(coroutine)
         coroutine = coroutine.cr_await
 
 

@@ -52,6 +52,7 @@ def show_json(saved: SavedPlan, outcome: Outcome, command: str, max_events: int)
             for violation in outcome.violations
         ],
         "virtual_seconds": outcome.simulation.now,
+        "impossible_steps": outcome.impossible_steps,
         "replay": command,
     }
     print(json.dumps(result))
@@ -68,6 +69,8 @@ def show_text(saved: SavedPlan, outcome: Outcome, command: str, max_events: int)
     if not outcome.violations:
         expected = f"; when saved, it violated {saved.invariant}" if saved.invariant else ""
         print(f"every invariant held, to {outcome.simulation.now:g} s{expected}")
+    if outcome.impossible_steps:
+        print(f"impossible steps: {outcome.impossible_steps:,}")
     print(f"trace hash {outcome.trace_hash}{compare_with_saved(saved, outcome)}")
 
 

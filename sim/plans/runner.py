@@ -72,6 +72,9 @@ PACKAGE_PREFIX = "coterie."
 The prefix is removed from the name, so that plans saved without the prefix still match.
 """
 
+IMPOSSIBLE_SUFFIX = " (nothing to do)"
+"""Follows the action in the mark of an impossible step."""
+
 MAX_DETAIL_CHARS = 300
 """The maximum length of the exception text in a violation. The text may contain an entire state."""
 
@@ -94,6 +97,11 @@ class Outcome:
     def trace_hash(self) -> str:
         """The hash of all events."""
         return self.simulation.trace_hash
+
+    @property
+    def impossible_steps(self) -> int:
+        """The number of steps that had no effect, because they were impossible at their time."""
+        return sum(count for mark, count in self.marks.items() if mark.endswith(IMPOSSIBLE_SUFFIX))
 
 
 def run_plan(
@@ -222,7 +230,7 @@ def _perform_step(step: Step, marks: Counter[str], plan_end: float, sim: Simulat
     if had_effect:
         for observer in reversed(observers):
             observer.after_step()
-    marks[step.do if had_effect else f"{step.do} (nothing to do)"] += 1
+    marks[step.do if had_effect else step.do + IMPOSSIBLE_SUFFIX] += 1
 
 
 def check_throughput(sim: Simulation, core: Sequence[str], faults: Faults) -> None:
