@@ -16,11 +16,10 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import math
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from itertools import count
+from enum import Enum, auto
 from traceback import format_exception
 from types import CellType
 
@@ -41,108 +40,99 @@ CANCELLATIONS = (trio.Cancelled, asyncio.CancelledError, GeneratorExit)
 STOP_ERRORS = (NodeClosed, CrashedError, LostWritesError, *CANCELLATIONS)
 """The exceptions by which a process learns that it is being stopped."""
 
-MOMENT_ATTRIBUTE = "_coterie_moment"
-"""The attribute of an exception that holds the moment at which the simulator first saw it."""
-
-EXCUSED_ATTRIBUTE = "_coterie_is_excused"
-
 MAX_SEARCH_DEPTH = 3
 """Reaches an exception in a list or a dictionary that a closure has captured."""
 
-_moments = count()
-"""Orders exceptions and stops. Virtual time cannot, because it stands still between two waits."""
 
+class Phase(Enum):
+    """How far a process has been stopped."""
 
-def record_moment(error: BaseException | None) -> None:
-    """Record that `error` has been raised by now, unless an earlier moment is known."""
-    if error is not None:
-        for leaf in leaf_exceptions(error):
-            vars(leaf).setdefault(MOMENT_ATTRIBUTE, next(_moments))
-
-
-def record_held_exceptions(values: Iterable[object], depth: int = MAX_SEARCH_DEPTH) -> None:
-    """Call `record_moment` for the raised exceptions in `values`, and in plain containers there."""
-    for value in values:
-        kind = type(value)
-        if issubclass(kind, BaseException):
-            assert isinstance(value, BaseException)
-            if value.__traceback__ is not None:
-                record_moment(value)
-        elif depth and kind in (list, dict, CellType, outcome.Error):
-            record_held_exceptions(gc.get_referents(value), depth - 1)
-
-
-def is_overlooked(error: BaseException) -> bool:
-    """Return whether `error`, which has ended a node's block, has a failure that no judge saw."""
-    return not all(
-        isinstance(leaf, STOP_ERRORS) or EXCUSED_ATTRIBUTE in vars(leaf)
-        for leaf in leaf_exceptions(error)
-    )
+    RUNNING = auto()
+    LEAVING = auto()
+    """The process shuts down gracefully, so its cleanup is real."""
+    KILLED = auto()
+    """In production, the process would run no further code."""
 
 
 class Judge:
     """Judges the exceptions of one process: a node from its start to its stop, and its program."""
 
     def __init__(self) -> None:
-        self._stopped_at = math.inf
-        """The moment at which the process was asked to leave, or was killed."""
-        self._killed_at = math.inf
+        self.phase = Phase.RUNNING
+        # These tables have exceptions by their `id`. A mark on the exception itself would be
+        # visible to the program.
+        self._early: dict[int, BaseException] = {}
+        """The failures and cancellations that the process was holding when it was killed."""
+        self._excused: dict[int, BaseException] = {}
         self.warning = ""
-        """The traceback of the first excused exception that the user should see. The exception
-        itself would keep the stopped node in memory.
-        """
+        """The traceback of the first excused exception that the user should see."""
 
-    def on_stop(self) -> None:
-        """Record that the process is being stopped."""
-        self._stopped_at = min(self._stopped_at, next(_moments))
+    def on_leave(self) -> None:
+        """Record that the process is shutting down, unless it has been killed."""
+        if self.phase is Phase.RUNNING:
+            self.phase = Phase.LEAVING
 
-    def on_kill(self) -> None:
-        """Record that the process would run no further code in production."""
-        self.on_stop()
-        self._killed_at = min(self._killed_at, next(_moments))
+    def on_kill(self, held: Iterable[object]) -> None:
+        """Record the first kill. `held` has the variables and pending exceptions of the tasks."""
+        if self.phase is not Phase.KILLED:
+            for error in _find_exceptions(held, MAX_SEARCH_DEPTH):
+                for leaf in leaf_exceptions(error):
+                    if isinstance(leaf, CANCELLATIONS) or self.is_failure(leaf):
+                        self._early[id(leaf)] = leaf
+                if isinstance(error.__context__, CANCELLATIONS):
+                    self._early[id(error.__context__)] = error.__context__
+            self.phase = Phase.KILLED
+
+    def on_exit(self) -> None:
+        """Forget the exceptions, whose tracebacks would keep the stopped node in memory."""
+        self._early.clear()
+        self._excused.clear()
+
+    def is_failure(self, error: BaseException) -> bool:
+        """Return whether the single exception `error` could have ended a real process."""
+        if self.phase is Phase.KILLED:
+            return id(error) in self._early and not isinstance(error, CANCELLATIONS)
+        if isinstance(error, CANCELLATIONS):
+            return self.phase is Phase.RUNNING and _is_stray_cancellation(error)
+        return self.phase is Phase.RUNNING or not isinstance(error, STOP_ERRORS)
 
     def fails_run(self, error: BaseException) -> bool:
         """Return whether `error`, which has ended a task, fails the run. Otherwise, excuse it."""
-        record_moment(error)
         leaves = list(leaf_exceptions(error))
-        failures = [leaf for leaf in leaves if self._is_failure(leaf)]
+        failures = list(filter(self.is_failure, leaves))
         # A trio nursery adds the cancellation to the exception of a child task. `except Exception`
         # does not catch such a group, so the program might have handled that exception.
-        is_doubtful = self._killed_at < math.inf and any(
+        is_doubtful = self.phase is Phase.KILLED and any(
             isinstance(leaf, trio.Cancelled) for leaf in leaves
         )
         if failures and (not is_doubtful or any(map(_is_failed_check, failures))):
             return True
         if not self.warning and (failures or any(map(self._hides_failure, leaves))):
             self.warning = "".join(format_exception(error))
-        for leaf in leaves:
-            vars(leaf)[EXCUSED_ATTRIBUTE] = True
+        self._excused.update((id(leaf), leaf) for leaf in leaves)
         return False
+
+    def has_overlooked(self, error: BaseException) -> bool:
+        """Return whether `error`, which has ended the node's block, has an unjudged failure."""
+        return not all(
+            isinstance(leaf, STOP_ERRORS) or id(leaf) in self._excused
+            for leaf in leaf_exceptions(error)
+        )
 
     @contextmanager
     def keeping_exception(self) -> Iterator[None]:
         """Let the caller's current failure continue if a stop cancels the wait in this block."""
         error = sys.exception()
-        record_moment(error)
         try:
             yield
-        except CANCELLATIONS as cancellation:
+        except CANCELLATIONS:
             is_failing = error is not None and any(
-                self._is_failure(leaf) and not isinstance(leaf, CANCELLATIONS)
+                self.is_failure(leaf) and not isinstance(leaf, CANCELLATIONS)
                 for leaf in leaf_exceptions(error)
             )
-            # An asyncio program can also cancel its own wait, which then ends as in production.
-            is_stopped = self._stopped_at < math.inf or isinstance(cancellation, trio.Cancelled)
-            if not (is_failing and is_stopped):
+            # A running program has cancelled its own wait, which then ends as in production.
+            if not is_failing or self.phase is Phase.RUNNING:
                 raise
-
-    def _is_failure(self, error: BaseException) -> bool:
-        moment: float = vars(error).get(MOMENT_ATTRIBUTE, math.inf)
-        if isinstance(error, CANCELLATIONS):
-            return moment < self._stopped_at and _is_stray_cancellation(error)
-        if isinstance(error, STOP_ERRORS):
-            return moment < self._stopped_at
-        return moment < self._killed_at
 
     def _hides_failure(self, error: BaseException) -> bool:
         """Return whether the excused `error` is or has replaced an exception that needs a warning.
@@ -154,14 +144,26 @@ class Judge:
         current: BaseException | None = error
         while current is not None and id(current) not in seen:
             seen.add(id(current))
-            is_retrieved = isinstance(current.__context__, CANCELLATIONS) and (
-                vars(current.__context__).get(MOMENT_ATTRIBUTE, math.inf) > self._stopped_at
-            )
+            # An earlier cancellation in the context belongs to an expired timeout.
+            context = current.__context__
+            is_retrieved = isinstance(context, CANCELLATIONS) and id(context) not in self._early
             for leaf in leaf_exceptions(current):
-                if _is_failed_check(leaf) or (is_retrieved and self._is_failure(leaf)):
+                if _is_failed_check(leaf) or (is_retrieved and self.is_failure(leaf)):
                     return True
             current = current.__context__
         return False
+
+
+def _find_exceptions(values: Iterable[object], depth: int) -> Iterator[BaseException]:
+    """Yield the raised exceptions in `values`, and in the plain containers among them."""
+    for value in values:
+        # `isinstance` would evaluate the lazy proxies of web frameworks.
+        if issubclass(type(value), BaseException):
+            assert isinstance(value, BaseException)
+            if value.__traceback__ is not None:
+                yield value
+        elif depth and type(value) in (list, dict, CellType, outcome.Error):
+            yield from _find_exceptions(gc.get_referents(value), depth - 1)
 
 
 def _is_failed_check(error: BaseException) -> bool:
