@@ -81,6 +81,8 @@ spec:
             timeoutSeconds: 5
           resources:
             requests: { cpu: 100m, memory: 256Mi }
+            # Allow 1.5 times the steady size, plus 30 MiB. See docs/how-to/sizing.md.
+            # limits: { memory: 384Mi }
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

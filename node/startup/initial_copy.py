@@ -15,7 +15,6 @@ from shutil import disk_usage
 from coterie.crdt.store.formats import CONTEXT_RECORD
 from coterie.gossip.lifecycle.saved_state import summarize, summary_keys
 from coterie.gossip.persistence import CLOCK_KEY, DATA_PREFIX, IDENTITY_KEY, SAVE_TIME_KEY
-from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
 from coterie.node.local_group.shared_data_dir import RECOVERY_ERRORS, SharedDataDir
 from coterie.node.storage.disk import Disk
 from coterie.node.storage.encryption import DiskKey
@@ -42,7 +41,9 @@ async def copy_initial_data(disk: Disk, shared_dir: SharedDataDir) -> None:
         # processes may be copying too, and a full disk would stop those that are running.
         if disk_usage(source).free < 2 * _database_size(source) * (1 + len(shared_dir.in_use)):
             return
-        records = await run_in_thread_or_inline(_read_store, source, shared_dir.secrets)
+        # Like a restart, this thread reads the records itself. The C library has a heap for each
+        # thread, and the store could not reuse the memory of records that a worker had allocated.
+        records = _read_store(source, shared_dir.secrets)
         await disk.write(dict(records))
         disk.recovered.update(records)
     # The WAL has grown to the size of the data.

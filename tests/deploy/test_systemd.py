@@ -120,3 +120,9 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     )
     complaints = [line for line in checked.stderr.splitlines() if UNIT.name in line]
     assert (checked.returncode, complaints) == (0, []), checked.stderr
+
+
+@pytest.mark.parametrize("name", ["coterie.service", "coterie-host-agent.service"])
+def test_unit_has_no_start_limit(name: str) -> None:
+    unit_section, _, _ = UNIT.with_name(name).read_text("utf-8").partition("\n[Service]")
+    assert "\nStartLimitIntervalSec=0\n" in unit_section

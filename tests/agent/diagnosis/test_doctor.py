@@ -98,15 +98,20 @@ async def test_history_beyond_the_tested_size_is_a_note():
     assert re.search("an agent or `HostAgent`.*Renewing an aged cluster", note["remedy"])
 
 
+DEFAULT_MEMORY_THRESHOLD = doctor.MEMORY_USAGE_THRESHOLD
+"""A fixture disables the check, because the host of the tests may be short of memory."""
+
+
 async def test_container_near_its_memory_limit_is_reported(monkeypatch):
-    monkeypatch.setattr(doctor, "MEMORY_USAGE_THRESHOLD", 0.8)
-    memory = [70 * 2**20, 100 * 2**20]
+    monkeypatch.setattr(doctor, "MEMORY_USAGE_THRESHOLD", DEFAULT_MEMORY_THRESHOLD)
+    memory = [55 * 2**20, 100 * 2**20]
     monkeypatch.setattr("coterie.node.diagnosis.process_stats.container_memory", lambda: memory)
     async with Node(config("one")) as one:
         assert await findings_of(one, "memory") == []
-        memory[0] = 90 * 2**20
+        # A restart would need 95 MiB.
+        memory[0] = 60 * 2**20
         assert await findings_of(one, "memory") == [
-            "the container of one uses 90% of its memory limit of 100 MiB"
+            "the container of one uses 60% of its memory limit of 100 MiB"
         ]
 
 
