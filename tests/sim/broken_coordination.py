@@ -13,7 +13,7 @@ def entries_belong_to_names(patch):
     def patched(self):
         before = dict(self._running)
         original(self)
-        names = {name: replica for replica, name in self._running.items()}
+        names = {claim.name for claim in self._membership.others()}
         for replica, name in before.items():
             if replica not in self._running and name in names:
                 self._running[replica] = name
