@@ -60,6 +60,8 @@ class Setup:
     """Whether the operator sets `bootstrap = false` once the cluster exists."""
     lowers_horizon: bool = True
     """Whether a small history lowers the setting `horizon_events`."""
+    horizon: float | None = None
+    """The setting `horizon` in seconds, if it differs from the default."""
     past_starts: int = 0
     """The number of exited processes that the first member remembers."""
 

@@ -192,6 +192,23 @@ SCENARIO_MUTANTS = {
             "self.budget.charge(names) and list(names)",
         ),
     },
+    "lost_hosts": {
+        "one-round-releases-a-checkpoint": Bug(
+            "gossip.replication.checkpoint_rounds:CheckpointRounds.advance",
+            "self.phase is Phase.SECOND_ROUND",
+            "True",
+        ),
+        "second-round-trusts-the-member-table": Bug(
+            "gossip.replication.checkpoint_rounds:CheckpointRounds.advance",
+            "self._write_marker()",
+            "[]",
+        ),
+        "any-stop-confirms-a-checkpoint": Bug(
+            "gossip.replication.checkpoint_rounds:CheckpointRounds.advance",
+            "awaited != self.confirmed or ",
+            "",
+        ),
+    },
     "expiries": {
         "excess-expired-keys-are-never-freed": Bug(
             "gossip.expiry.entry_expiry:EntryExpiry.expire_slice",

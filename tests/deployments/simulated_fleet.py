@@ -112,6 +112,8 @@ class SimulatedFleet(Fleet):
         )
         if setup.is_small and setup.lowers_horizon:
             config = replace(config, horizon_events=HORIZON_EVENTS)
+        if setup.horizon is not None:
+            config = replace(config, horizon=setup.horizon)
         node = Node(config)
         process = SimulatedProcess(
             name=name,
