@@ -205,7 +205,7 @@ SCENARIO_MUTANTS = {
         ),
         "any-stop-confirms-a-checkpoint": Bug(
             "gossip.replication.checkpoint_rounds:CheckpointRounds.advance",
-            "awaited != self.confirmed or ",
+            "not self.confirmed >= awaited or ",
             "",
         ),
     },

@@ -3,6 +3,7 @@
 import cProfile
 import pstats
 from functools import partial
+from pathlib import Path
 
 import trio
 
@@ -15,9 +16,10 @@ def count_calls(profile):
     """Return the number of calls that each of the `MODULES` has made."""
     counts = dict.fromkeys(MODULES, 0)
     for *_, callers in pstats.Stats(profile).stats.values():
-        for (file, _, _), (count, *_) in callers.items():
-            for module in MODULES:
-                counts[module] += count * (file.endswith(module) and "gossip" in file)
+        for caller, counts_of_caller in callers.items():
+            path = Path(caller[0])
+            if path.name in MODULES and "gossip" in path.parts:
+                counts[path.name] += counts_of_caller[0]
     return counts
 
 

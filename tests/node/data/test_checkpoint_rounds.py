@@ -78,6 +78,24 @@ async def test_garbage_is_bounded_while_hosts_are_replaced(restarts):
         await assert_garbage_is_bounded(cluster, work=restart_others)
 
 
+@pytest.mark.parametrize("witnesses", [["n0"], ["n0", "n1"]], ids=["deployment", "power cut"])
+@simulated
+async def test_garbage_is_bounded_on_members_that_are_down_when_a_host_is_lost(witnesses):
+    class NightlyCluster(LosingCluster):
+        async def replace_host(self):
+            for name in witnesses:
+                self.crash(name)
+            self.crash("n2")
+            await trio.sleep(2)
+            for name in witnesses:
+                await self.restart(name)
+            await self.restart("n2", lose_disk=True)
+            await self.settle()
+
+    async with NightlyCluster(3) as cluster:
+        await assert_garbage_is_bounded(cluster)
+
+
 @pytest.mark.parametrize("writer", ["cut off", "killed", "observer", "renamed", "without a disk"])
 @simulated
 async def test_put_of_a_member_that_returns_in_time_loses_to_the_delete(writer):
