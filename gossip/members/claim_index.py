@@ -29,13 +29,13 @@ class ClaimIndex:
         self.by_id: dict[str, dict[str, Claim]] = {}
         """The claims of each ID by name."""
         for claim in membership.claims():
-            self._replace(None, claim)
-        membership.claim_listeners.append(self._replace)
+            self._on_replaced(None, claim)
+        membership.claim_listeners.append(self._on_replaced)
 
     def claims_of(self, claim_id: str) -> list[Claim]:
         return list(self.by_id.get(claim_id, {}).values())
 
-    def _replace(self, old: Claim | None, new: Claim | None) -> None:
+    def _on_replaced(self, old: Claim | None, new: Claim | None) -> None:
         # Add the new claim first, so that an interrupt cannot make a member vanish.
         new_id = None
         if new is not None:

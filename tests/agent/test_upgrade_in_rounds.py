@@ -12,8 +12,8 @@ from coterie.gossip.persistence import ROUND_KEY
 from coterie.gossip.replication.checkpoint_rounds import Phase
 from coterie.node.storage.snapshot import read_snapshot
 from tests.agent.clusters import Cluster
-from tests.agent.test_upgrade import is_serving, previous_release  # noqa: F401
 from tests.forked_agents import start_unforked
+from tests.releases import LATEST_RELEASE, PACKAGES, extract_release
 from tests.waiting import until
 
 
@@ -33,7 +33,8 @@ def start(agent, seed, release=None):
         if release is not None:
             patch.setenv("PYTHONPATH", str(release))
         agent.start(join=[seed.gossip] if seed else [])
-    until(lambda: is_serving(agent))
+    until(agent.is_ready)
+    assert main(["wait", "--for", "ready", "--agent", agent.http]) == 0
 
 
 def put(agent, key, acks):
@@ -60,11 +61,12 @@ def saved_phase(agent):
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own directory", "shared directory"])
 def test_delete_survives_rounds_in_a_mixed_cluster_and_a_rollback(
     cluster,
-    previous_release,  # noqa: F811
     application,
     tmp_path,
     is_shared,
 ):
+    previous_release = tmp_path / "release"
+    extract_release(LATEST_RELEASE, PACKAGES, previous_release, None)
     new, old, lost, absent = cluster.agents
     start(new, None)
     start(old, new, previous_release)
