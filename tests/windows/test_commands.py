@@ -109,3 +109,10 @@ def test_output_is_read_as_utf8_or_else_in_the_oem_code_page():
 def test_shell_is_not_suggested_for_a_line_that_it_would_misread():
     assert platform.shell_advice("a && b") == 'use cmd /c "a && b"'
     assert ".bat" in platform.shell_advice('"my tools\\a" && b')
+
+
+def test_program_on_the_path_wins_over_the_program_beside_the_interpreter(tmp_path, monkeypatch):
+    (tmp_path / "python.exe").touch()
+    monkeypatch.setenv("PATH", str(tmp_path))
+    program, argument = platform.resolve_command(["python", "job.py"])
+    assert ((tmp_path / "python.exe").samefile(program), argument) == (True, "job.py")

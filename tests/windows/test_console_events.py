@@ -100,3 +100,44 @@ def test_ctrl_c_ends_a_command_that_waits_for_a_socket():
         read_until(process, "waiting")
         send_event(process, CTRL_C)
         assert process.wait(10) == 130
+
+
+BLOCKED_CALL = """
+import socket, sys, threading, time
+from coterie import BlockingNode, Config
+from coterie.agent.client import Client
+
+with BlockingNode(Config(name="a", bind="127.0.0.1:0")) as node:
+    silent_server = socket.create_server(("127.0.0.1", 0))
+    client = Client(f"http://127.0.0.1:{silent_server.getsockname()[1]}", timeout=60)
+    is_computing = threading.Event()
+
+    @node.cache("slow").memoize
+    def compute():
+        is_computing.set()
+        time.sleep(60)
+
+    threading.Thread(target=compute, daemon=True).start()
+    is_computing.wait()
+    threading.Timer(0.5, print, ["waiting"], {"flush": True}).start()
+    try:
+        eval(sys.argv[1])
+    except KeyboardInterrupt:
+        sys.exit(130)
+"""
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "list(node.broadcasts())",
+        "node.sync(acks=2, timeout=60)",
+        "compute()",
+        "client.get('v1', 'status')",
+    ],
+)
+def test_ctrl_c_ends_a_blocking_call_of_the_library(call):
+    with running(sys.executable, "-c", BLOCKED_CALL, call) as process:
+        read_until(process, "waiting")
+        send_event(process, CTRL_C)
+        assert process.wait(10) == 130
