@@ -181,6 +181,22 @@ def test_subclass_or_mixin_can_define_a_foreign_name():
     assert Extra(name="a").from_env is True
 
 
+def test_property_of_a_mixin_can_be_overridden_later():
+    class Peers:
+        peers = property(lambda _: "real")
+
+    class FakePeers(Peers):
+        peers = property(lambda _: "fake")
+
+    class Application(BlockingNode, Peers):
+        pass
+
+    class Tested(Application, FakePeers):
+        pass
+
+    assert Tested(config("a")).peers == "fake"
+
+
 def test_subclass_can_have_any_metaclass():
     class Closable(Protocol):
         def close(self): ...
