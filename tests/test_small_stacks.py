@@ -30,7 +30,14 @@ threading.Thread(target=store_and_read).start()
 
 @pytest.mark.parametrize(
     ("tuples", "lists_per_tuple", "output"),
-    [(200, 0, "tuple"), (2, 400, "tuple"), (40, 500, "nested deeper"), (5000, 0, "nested deeper")],
+    [
+        (200, 0, "tuple"),
+        (4, 400, "tuple"),
+        (100, 16, "tuple"),
+        (200, 9, "too deeply"),
+        (3, 990, "too deeply"),
+        (5000, 0, "too deeply"),
+    ],
 )
 def test_nested_cache_value_is_read_or_refused(tuples, lists_per_tuple, output):
     command = [sys.executable, "-c", CACHE_PROGRAM, str(tuples), str(lists_per_tuple)]
