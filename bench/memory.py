@@ -146,7 +146,8 @@ def run_case(data: Data, directory: Path, *, has_key: bool) -> Iterator[tuple[st
 
     def stop(agent: Agent) -> None:
         agent.signal(signal.SIGTERM)
-        os.waitid(os.P_PID, agent.pid, os.WEXITED | os.WNOWAIT)
+        if sys.platform == "linux":
+            os.waitid(os.P_PID, agent.pid, os.WEXITED | os.WNOWAIT)
 
     def join() -> None:
         joiner = start("joiner", seed=agent)
