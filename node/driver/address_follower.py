@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection
+from enum import Enum, auto
 
 import trio
 
@@ -48,6 +49,15 @@ MAX_SEEDS = 16
 """Maximum number of join addresses whose routes a choice examines."""
 
 
+class State(Enum):
+    """Whether the follower keeps choosing the first address."""
+
+    FINAL = auto()
+    """The address stays until the host loses it."""
+    PROVISIONAL = auto()
+    """The address is loopback or a replacement, and follows each change of the choice."""
+
+
 @uninterrupted
 class AddressFollower:
     """Replaces the advertised addresses of a member when its host loses them.
@@ -67,8 +77,9 @@ class AddressFollower:
         self._seeds = seeds
         self._own_host = self._peer.address.host
         """The latest advertised host that was found on this host."""
-        self._last_choice = self._own_host if udp.is_loopback(self._own_host) else None
-        """The result of the latest choice while that is provisional, and otherwise None."""
+        self._state = State.PROVISIONAL if udp.is_loopback(self._own_host) else State.FINAL
+        self._last_choice = self._own_host
+        """The result of the latest choice. It has a meaning only in the state `PROVISIONAL`."""
         self._lost: Address | None = None
         """The last final address that the host has lost."""
         self._changed_at: int | None = None
@@ -97,34 +108,41 @@ class AddressFollower:
         if has_first:
             self._own_host = first.host
         is_lost = not has_first and first.host == self._own_host
-        if is_lost and self._last_choice is None:
+        if self._state is State.FINAL and is_lost:
             self._lost = first
-        elif has_first and self._last_choice is not None and self._is_final(first):
-            self._last_choice = None
+        elif self._state is State.PROVISIONAL and has_first and self._is_final(first):
+            self._state = State.FINAL
 
         choice = None
         new_first = first
-        if is_lost or self._last_choice is not None or udp.is_loopback(first.host):
+        if self._state is State.PROVISIONAL or is_lost or udp.is_loopback(first.host):
             # A name server may rotate its answers, which must not change the choice.
             choice = udp.choose_advertised_host(self._bound, sorted(self._seeds())[:MAX_SEEDS])
-            if is_lost or choice != self._last_choice:
+            if self._state is State.FINAL or is_lost or choice != self._last_choice:
                 new_first = self._replacement(first, choice)
-
-        new_second = second
-        has_changed = self._changed_at is not None
-        lacks_second = has_changed if second is None else not _is_assigned(second)
-        if new_first != first or lacks_second:
-            new_second = udp.other_family(self._bound, new_first._replace(port=self._bound.port))
+        new_second = self._choose_second(new_first, second, has_moved=new_first != first)
 
         is_change = (new_first, new_second) != (first, second)
         # Without a free file descriptor, every address looks as if it were lost.
         if (is_change or is_lost) and not udp.can_open_socket():
             return
-        self._last_choice = choice
+        if choice is not None:
+            self._state = State.PROVISIONAL
+            self._last_choice = choice
         if is_change:
             self._advertise(new_first, new_second)
         elif is_lost and choice != first.host:
             self._driver.address_warnings.on_address_lost(first.host)
+
+    def _choose_second(
+        self, first: Address, current: Address | None, *, has_moved: bool
+    ) -> Address | None:
+        """Return the address of the other IP family to advertise beside `first`."""
+        has_changed = self._changed_at is not None
+        lacks_second = has_changed if current is None else not _is_assigned(current)
+        if has_moved or lacks_second:
+            return udp.other_family(self._bound, first._replace(port=self._bound.port))
+        return current
 
     def _is_final(self, address: Address) -> bool:
         """Return whether the provisional `address`, which the host has, needs no further choice."""
