@@ -12,6 +12,7 @@ from coterie import Node
 from coterie.agent.http import entries, sharded, watching
 from coterie.agent.http.requests import bodies
 from coterie.agent.http.requests.idempotency import etag
+from coterie.crdt import HybridClock, LWWMap, Store
 from coterie.node.configuration.key_derivation import new_secret
 from tests.node.trio_nodes import config
 
@@ -69,6 +70,19 @@ async def test_backup_and_restore_work_in_slices_of_bytes(tmp_path):
         async with allocating_at_most(DATA_BYTES + ALLOWANCE_BYTES):
             await node.restore(tmp_path / "backup")
         assert node.map("pages").value == PAGES
+
+
+@pytest.mark.parametrize("small_entries", [0, 1000])
+async def test_messages_of_large_values_are_encoded_one_at_a_time(small_entries):
+    store = Store("a", HybridClock())
+    store.open("a", LWWMap).update({f"{number}": number for number in range(small_entries)})
+    store.open("b", LWWMap).update(PAGES)
+    keys = dict.fromkeys(sorted(store.entries), ())
+    sent = []
+    async with allocating_at_most(3 * MIB):
+        for included, _ in store.encode_messages(keys, 64_000, for_range_sync=True):
+            sent += included
+    assert sent == list(keys)
 
 
 @pytest.mark.parametrize("ttl", [None, 3600])
