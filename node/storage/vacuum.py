@@ -62,11 +62,13 @@ def _attach_again(database: sqlite3.Connection, path: Path) -> bool:
 
 def _rewrite_rows(database: sqlite3.Connection) -> None:
     execute = database.execute
+    # SQLite 3.34 reports no deleted rows when it empties a WITHOUT ROWID table.
+    (row_count,) = execute("SELECT count(*) FROM main.records").fetchone()
     with database:
         # `BEGIN IMMEDIATE` would lock the file under both names, and wait for itself.
         execute("BEGIN")
-        deleted = execute("DELETE FROM main.records").rowcount
+        execute("DELETE FROM main.records")
         # Without `OR ROLLBACK`, SQLite keeps each changed page in memory to undo the statement.
         copied = execute("INSERT OR ROLLBACK INTO main.records SELECT * FROM old.records").rowcount
-        if copied != deleted:
+        if copied != row_count:
             raise sqlite3.DatabaseError("state.db changed while it was being rewritten")
