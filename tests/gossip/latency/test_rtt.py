@@ -116,6 +116,36 @@ def test_pause_of_a_member_barely_lengthens_its_timeouts():
     assert estimator.timeout("a") < 3 * SECOND
 
 
+@pytest.mark.parametrize("fast", ["record", "record_late", "record_exchange"])
+@pytest.mark.parametrize("slow", ["record", "record_late", "record_exchange"])
+@pytest.mark.parametrize("delays_ms", [[4600], [4600, 3600, 2600, 1600, 600]])
+def test_first_fast_response_ends_the_timeout_that_a_pause_has_caused(delays_ms, slow, fast):
+    estimator = RttEstimator(Timing.lan())
+    for delay in delays_ms:
+        getattr(estimator, slow)("a", delay * MILLISECOND)
+    assert estimator.timeout("a") > SECOND
+    getattr(estimator, fast)("a", MILLISECOND)
+    assert estimator.timeout("a") == 51 * MILLISECOND
+
+
+def test_late_ack_of_the_first_probe_does_not_outweigh_fast_exchanges():
+    estimator = RttEstimator(Timing.lan())
+    estimator.record_exchange("a", MILLISECOND)
+    estimator.record_late("a", 4 * SECOND)
+    assert estimator.timeout("a") == 51 * MILLISECOND
+    estimator.record_late("a", 4 * SECOND)
+    assert estimator.timeout("a") > 4 * SECOND
+
+
+def test_fast_probe_does_not_end_the_timeout_that_queued_data_needs():
+    estimator = RttEstimator(Timing.lan())
+    estimator.record("a", MILLISECOND)
+    for _ in range(50):
+        estimator.record_exchange("a", SECOND)
+    estimator.record("a", MILLISECOND)
+    assert estimator.timeout("a") > SECOND
+
+
 def test_probe_timeout_exceeds_its_limit_only_while_every_recent_ack_is_late():
     estimator = RttEstimator(Timing.lan())
     for expected in (500, 500, 2500):
