@@ -625,6 +625,7 @@ class Handle(NamedValues):
             deadline,
             fault_free=driver.recorder.is_fault_free,
             has_handover=bool(handover_ns),
+            has_silent_hosts=bool(driver.network.faults.silent),
         )
         driver.checkers.exemptions.on_leave(self._host, driver.queue.now)
         driver.checkers.sharding.durability.on_leave(self._host)

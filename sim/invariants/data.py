@@ -181,7 +181,9 @@ class DataChecker:
     def on_disks_swapped(self, host: Host, other: Host) -> None:
         """Record a disk swap. Each host must recover the durable data on its new disk."""
         swapped = {host.index: other.index, other.index: host.index}
-        self._replicas |= {new: self._replicas[old] for old, new in swapped.items()}
+        # A host has no replica if all of its starts have failed.
+        replicas = self._replicas.items()
+        self._replicas = {swapped.get(index, index): replica for index, replica in replicas}
         self._may_lose_data = {swapped.get(index, index) for index in self._may_lose_data}
 
     def _check_durability(self, host: Host, old: Replica, loaded: CausalContext, now: int) -> None:

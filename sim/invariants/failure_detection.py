@@ -372,7 +372,14 @@ class DeparturesChecker:
         self._crash: UndetectedCrash | None = None
 
     def on_leave(
-        self, host: Host, peer: Peer, clock: int, *, fault_free: bool, has_handover: bool
+        self,
+        host: Host,
+        peer: Peer,
+        clock: int,
+        *,
+        fault_free: bool,
+        has_handover: bool,
+        has_silent_hosts: bool,
     ) -> None:
         """Set the deadline for a process that has been asked to leave.
 
@@ -391,7 +398,9 @@ class DeparturesChecker:
         # Without a requested wait, a member that has data may use the default handoff time.
         if peer.store.context and not has_handover:
             limit_with_faults += MAX_HANDOFF_NS
-        if not fault_free or not all(other.has_caught_up for other in others):
+        # Without an ICMP error, the last copy of the data waits for a seed that has already left.
+        awaits_seed = has_silent_hosts and host.diskless and not others
+        if not fault_free or awaits_seed or not all(other.has_caught_up for other in others):
             limit = limit_with_faults
         # A member that is alone may first ask its seeds twice, and wait `pull_delay` each time.
         if not peer.components.roster.running():
@@ -416,6 +425,9 @@ class DeparturesChecker:
         timing = peer.components.timing
         me = peer.components.membership.me
         if not timing.coordinated or not timing.witnesses or len(witnesses) < 2:
+            return
+        # With fewer retransmissions, gossip can miss a member, and only a later probe informs it.
+        if timing.retransmit_mult < Timing.lan().retransmit_mult:
             return
         spread = MAX_DETECTION_HOPS * delay + MAX_GOSSIP_DELAY_NS
         deadline = now + _max_detection_time(timing, len(witnesses)) + spread
