@@ -104,7 +104,14 @@ class Ledger:
         until = timeline.replicated_until(is_observer=process.is_observer)
         if not process.is_ready or timeline.is_stranded(process, until):
             until = -math.inf
-        return lambda write: write.acknowledged_at <= until or write.is_in(context)
+        return lambda write: self._departs_at(write) <= until or write.is_in(context)
+
+    def _departs_at(self, write: Write) -> float:
+        """Return the time from which the replication lag of `write` counts (A2)."""
+        setup, writer = self._timeline.setup, write.writer
+        if setup.is_large and setup.handicap_of(writer.host) == "slow link":
+            return max(write.acknowledged_at, min(writer.ready_at, writer.exited_at))
+        return write.acknowledged_at
 
     def excuse_losses(self, copies: int, since: float = math.inf) -> None:
         """Excuse what no running member has, if it had few `copies` or is newer than `since`."""

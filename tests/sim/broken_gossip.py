@@ -317,6 +317,8 @@ def accepts_ack_from_any_epoch(patch: Any) -> None:
 def trusts_single_failure_declaration(patch: Any) -> None:
     """Mark a member as failed after a failure declaration from a single member."""
     patch.setattr(Suspicion, "corroborates", lambda self, accuser, timing, members: True)
+    # The victim would otherwise refute the declaration before it takes effect.
+    patch.setattr(Suspicion, "failure_due", property(lambda self: self.opened_at))
 
 
 def never_drops_expired_entries(patch: Any) -> None:
