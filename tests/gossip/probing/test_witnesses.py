@@ -10,7 +10,7 @@ from coterie.gossip import Timing
 from coterie.gossip.identity import is_accusation_signed
 from coterie.gossip.member import State
 from coterie.gossip.probing import prober as module
-from coterie.gossip.wire.messages import Nack, ProbeRequest
+from coterie.gossip.wire.messages import NO_PROBE_SEQUENCE, Nack, ProbeRequest
 from tests.gossip.prober_harness import NAMES, ORIGIN, TIMING, ProberHarness
 from tests.gossip.virtual_network import SECOND, WALL, accused, address_of, claim, identity
 
@@ -299,3 +299,17 @@ def test_relay_never_signs_an_accusation_against_itself() -> None:
         assert isinstance(message, Nack)
         accusation = accused(claim("me"), "me")._replace(proof=message.proof)
         assert not is_accusation_signed(accusation, identity("me").key)
+
+
+@pytest.mark.parametrize("has_refuted", [False, True])
+def test_suspect_is_asked_for_its_refutation_before_a_deferred_failure(has_refuted):
+    harness = ProberHarness("a", "b")
+    alive = claim("a", address=address_of("a"))
+    harness.membership.apply(accused(alive, "b", state=State.FAILED), 0)
+    if has_refuted:
+        harness.membership.apply(claim("a", address=address_of("a"), incarnation=1), 0)
+    request = (address_of("a"), ProbeRequest(NO_PROBE_SEQUENCE, "a", alive.epoch))
+    harness.run_until(TIMING.probe_interval // 2 - 1)
+    assert request not in harness.requests
+    harness.run_until(TIMING.probe_interval // 2)
+    assert (request in harness.requests) is not has_refuted
