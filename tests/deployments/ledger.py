@@ -104,9 +104,9 @@ class Ledger:
         until = timeline.replicated_until(is_observer=process.is_observer)
         if not process.is_ready or timeline.is_stranded(process, until):
             until = -math.inf
-        return lambda write: self._departs_at(write) <= until or write.is_in(context)
+        return lambda write: self._lag_starts_at(write) <= until or write.is_in(context)
 
-    def _departs_at(self, write: Write) -> float:
+    def _lag_starts_at(self, write: Write) -> float:
         """Return the time from which the replication lag of `write` counts (A2)."""
         setup, writer = self._timeline.setup, write.writer
         if setup.is_large and setup.handicap_of(writer.host) == "slow link":
