@@ -1,4 +1,4 @@
-"""The index of a changed Consul list, as a table of cases."""
+"""The index of a Consul list, as a table of cases."""
 
 import pytest
 
@@ -27,10 +27,27 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("case", CASES)
-def test_changed_result_gets_its_index(case):
-    fields, previous_index, client_index, expected = CASES[case]
+UNCHANGED_CASES = {
+    "newer row with the same content": (ROWS, 90, 90, 90),
+    "client is ahead": (ROWS, 90, 800, 90),
+    "exact index": ({"index": 5, "exact": True}, 90, 90, 5),
+}
+
+
+def index_of(digest, fields, previous_index, client_index):
     previous = None
     if previous_index is not None:
-        previous = CachedResponse(400, previous_index, b"", 200, b"", "", True, 0, 0)
-    assert next_index(Result([], **fields), previous, VERSION, client_index, NOW) == expected
+        previous = CachedResponse(400, previous_index, b"old", 200, b"", "", True, 0, 0)
+    return next_index(Result([], **fields), digest, previous, VERSION, client_index, NOW)
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_changed_result_gets_its_index(case):
+    *arguments, expected = CASES[case]
+    assert index_of(b"new", *arguments) == expected
+
+
+@pytest.mark.parametrize("case", UNCHANGED_CASES)
+def test_unchanged_result_keeps_its_index_unless_the_index_is_exact(case):
+    *arguments, expected = UNCHANGED_CASES[case]
+    assert index_of(b"old", *arguments) == expected
