@@ -349,6 +349,13 @@ class PendingLeave:
     last_step: int
     grace: int
     """The extension of the deadline if a fault occurs during the leave."""
+    may_await_seed: bool
+    """Whether the process has no disk, and a seed that has left may send no ICMP error."""
+
+    def use_grace(self) -> None:
+        """Extend the deadline by `grace`, unless that has already happened."""
+        self.deadline += self.grace
+        self.grace = 0
 
 
 class UndetectedCrash(NamedTuple):
@@ -360,6 +367,8 @@ class UndetectedCrash(NamedTuple):
     deadline: int
     witnesses: list[ProcessId]
     """The processes that must learn of the crash by the deadline."""
+    may_miss_witness: bool
+    """Whether gossip may miss a witness, so that the deadline applies only to the first witness."""
 
 
 class DeparturesChecker:
@@ -398,9 +407,7 @@ class DeparturesChecker:
         # Without a requested wait, a member that has data may use the default handoff time.
         if peer.store.context and not has_handover:
             limit_with_faults += MAX_HANDOFF_NS
-        # Without an ICMP error, the last copy of the data waits for a seed that has already left.
-        awaits_seed = has_silent_hosts and host.diskless and not others
-        if not fault_free or awaits_seed or not all(other.has_caught_up for other in others):
+        if not fault_free or not all(other.has_caught_up for other in others):
             limit = limit_with_faults
         # A member that is alone may first ask its seeds twice, and wait `pull_delay` each time.
         if not peer.components.roster.running():
@@ -409,7 +416,15 @@ class DeparturesChecker:
         has_shards = peer.components.rebalancer.is_used
         deadline = clock + limit + (MIN_SHARD_HANDOFF_NS if has_shards else 0)
         grace = max(0, limit_with_faults - limit)
-        self._leaving[host.index] = PendingLeave(process_id(host), deadline, clock, grace)
+        seeds = peer.components.reconnect.addresses.once_occupied()
+        may_await_seed = has_silent_hosts and host.diskless and bool(seeds)
+        leave = PendingLeave(process_id(host), deadline, clock, grace, may_await_seed)
+        self._leaving[host.index] = leave
+        # If no full member stays, each leaver may have the last copy, and waits for a silent seed.
+        if all(other.components.membership.me.is_observer for other in others):
+            for leave in self._leaving.values():
+                if leave.may_await_seed:
+                    leave.use_grace()
 
     def on_crash(self, host: Host, now: int, delay: int) -> None:
         """Set the deadline for detecting the imminent crash of `host`.
@@ -427,18 +442,16 @@ class DeparturesChecker:
         if not timing.coordinated or not timing.witnesses or len(witnesses) < 2:
             return
         # With fewer retransmissions, gossip can miss a member, and only a later probe informs it.
-        if timing.retransmit_mult < Timing.lan().retransmit_mult:
-            return
+        may_miss_witness = timing.retransmit_mult < Timing.lan().retransmit_mult
         spread = MAX_DETECTION_HOPS * delay + MAX_GOSSIP_DELAY_NS
         deadline = now + _max_detection_time(timing, len(witnesses)) + spread
-        self._crash = UndetectedCrash(me.name, me.epoch, now, deadline, witnesses)
+        self._crash = UndetectedCrash(me.name, me.epoch, now, deadline, witnesses, may_miss_witness)
 
     def on_fault(self) -> None:
         """Cancel the deadline for detecting a crash, and give leaves their full timeout."""
         self._crash = None
         for leave in self._leaving.values():
-            leave.deadline += leave.grace
-            leave.grace = 0
+            leave.use_grace()
 
     def on_step(self, host: Host, peer: Peer, now: int, clock: int) -> None:
         """Check the deadlines for leaving and for detecting a crash."""
@@ -466,16 +479,20 @@ class DeparturesChecker:
             self._crash = None
 
     def _check_crash_detected(self, crash: UndetectedCrash, now: int) -> None:
+        unaware: dict[str, State] = {}
         for host in self._hosts:
             if process_id(host) not in crash.witnesses or host.peer is None:
                 continue
             self._report.checked(Rule.FAST_DETECTION)
             claim = host.peer.components.membership.get(crash.name)
             if claim is not None and claim.epoch == crash.epoch and claim.state.running:
-                after = (now - crash.at) / SECOND
-                state = claim.state.name.lower()
-                detail = f"{crash.name} is still {state} {after:.1f} s after its crash"
-                self._report(Rule.FAST_DETECTION, host.name, now, detail)
+                unaware[host.name] = claim.state
+        if crash.may_miss_witness and len(unaware) < len(crash.witnesses):
+            return
+        after = (now - crash.at) / SECOND
+        for name, state in unaware.items():
+            detail = f"{crash.name} is still {state.name.lower()} {after:.1f} s after its crash"
+            self._report(Rule.FAST_DETECTION, name, now, detail)
 
 
 def _is_stable(peer: Peer, running: Sequence[Host]) -> bool:
