@@ -65,4 +65,8 @@ Terms:
 
 * *Site*: a group of members that are near each other, as measured by their round-trip times. The
   other members of a member's site are its neighbors.
+* *Checkpoint*: a copy of a member's causal context at one moment, whose tombstones the member wants
+  to collect.
+* *Confirmation*: a process has confirmed a member's checkpoint once the process has committed those
+  updates, and the member has everything that the process had written by then.
 """
