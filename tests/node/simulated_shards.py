@@ -9,12 +9,12 @@ from coterie.sim.app import run
 ENTRIES = {f"key {number}": number for number in range(40)}
 
 
-def simulated(scenario):
-    """Turn an async scenario into a test that runs in virtual time."""
+def simulated(scenario, **options):
+    """Turn an async scenario into a test that runs in virtual time, with the `options` of `run`."""
 
     @functools.wraps(scenario)
     def test(**arguments):
-        run(functools.partial(scenario, **arguments), seed=1)
+        run(functools.partial(scenario, **arguments), seed=1, **options)
 
     return test
 

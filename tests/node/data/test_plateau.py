@@ -7,6 +7,7 @@ grow, and the sizing guide gives its cost.
 import cProfile
 import gc
 import pstats
+from functools import partial
 from hashlib import blake2b
 from types import BuiltinFunctionType, FunctionType, ModuleType
 
@@ -27,6 +28,9 @@ LIFETIME = 10
 MAX_BYTES_PER_START = 100
 
 MAX_OBJECTS_PER_START = 25
+
+MAX_VIRTUAL_SECONDS = 7200
+"""A turn takes 41 s, so the long variant exceeds the simulator's default limit of an hour."""
 
 LOWER_LIMITS = {
     "crdt.store.guarded.MAX_CACHED_VALUES": 8,
@@ -125,7 +129,7 @@ async def run_turns(cluster, numbers):
 
 
 @pytest.mark.parametrize("turns", [24, pytest.param(135, marks=pytest.mark.long)])
-@simulated
+@partial(simulated, limit=MAX_VIRTUAL_SECONDS)
 async def test_cost_levels_off_while_hosts_are_replaced(turns, monkeypatch):
     for name, limit in LOWER_LIMITS.items():
         monkeypatch.setattr(f"coterie.{name}", limit)
