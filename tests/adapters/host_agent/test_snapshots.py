@@ -1,0 +1,31 @@
+"""An agent that is killed while it writes a snapshot leaves a partial file behind."""
+
+import os
+
+import pytest
+
+from coterie.adapters.host_agent import files, storage
+
+
+@pytest.mark.parametrize("kind", [files.SNAPSHOT, f"directory.{files.SNAPSHOT}"])
+def test_partial_snapshot_of_a_killed_agent_is_ignored_and_deleted(host, kind):
+    paths = files.paths_of(host.application, kind)
+    partial = paths[0].with_suffix(".partial")
+    partial.write_bytes(b"coterie backup 1")
+    os.utime(partial, (0, 0))
+    assert not storage.has_begun_snapshot(paths)
+    files.discard_abandoned_snapshots(host.application, 20)
+    assert not partial.exists()
+
+
+def test_partial_snapshot_of_a_stalled_agent_is_kept(host):
+    paths = files.paths_of(host.application, files.SNAPSHOT)
+
+    def write(file):
+        os.utime(file.fileno(), (0, 0))
+        assert storage.has_begun_snapshot(paths)
+        files.discard_abandoned_snapshots(host.application, 20)
+        assert os.path.exists(file.name)
+
+    storage.leave_snapshot(paths, write, may_use_disk=True)
+    assert any(path.exists() for path in paths)
