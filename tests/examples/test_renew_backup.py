@@ -234,7 +234,8 @@ def test_data_that_expires_meanwhile_stays_expired(
         write_backup(data, path)
 
     aged = save(tmp_path / "aged", fill)
-    expired_at = time.time() + seconds + 0.01
+    # The entry's expiry time is rounded up, so the entry can outlive its TTL by one unit.
+    expired_at = time.time() + seconds + EXPIRY_UNIT_NS / NS
     until(lambda: expires_after_read or time.time() > expired_at)
     write_backup = program.write_backup
     monkeypatch.setattr(program, "write_backup", write_late)
