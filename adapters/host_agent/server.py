@@ -125,6 +125,8 @@ class Server:
         """The launch record for each fingerprint of a worker, in order of first contact."""
         self.has_served = False
         """Whether a worker has made a call."""
+        self.last_call_at = -math.inf
+        """When the latest call ended."""
         self.has_news = Event()
         """Set when the agent's main loop should run without delay."""
         self._probe_at: float | None = None
@@ -340,6 +342,8 @@ class Server:
         except DiskError:
             self._on_disk_error()
             raise
+        finally:
+            self.last_call_at = monotonic()
 
     def _on_disk_error(self) -> None:
         """Stop serving. The node is about to stop, but a worker's next read may be even sooner."""

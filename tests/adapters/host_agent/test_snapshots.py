@@ -1,10 +1,11 @@
-"""An agent that is killed while it writes a snapshot leaves a partial file behind."""
+"""The next main agent merges every snapshot, and partial snapshots are deleted."""
 
 import os
 
 import pytest
 
 from coterie.adapters.host_agent import files, storage
+from tests.waiting import until
 
 
 @pytest.mark.parametrize("kind", [files.SNAPSHOT, f"directory.{files.SNAPSHOT}"])
@@ -29,3 +30,11 @@ def test_partial_snapshot_of_a_stalled_agent_is_kept(host):
 
     storage.leave_snapshot(paths, write, may_use_disk=True)
     assert any(path.exists() for path in paths)
+
+
+def test_running_agent_deletes_a_partial_snapshot(host):
+    host.start_worker()("log_in()")
+    partial = files.paths_of(host.application, "directory.partial")[0]
+    partial.write_bytes(b"coterie backup 1")
+    os.utime(partial, (0, 0))
+    until(lambda: not partial.exists())
