@@ -1,10 +1,13 @@
 """The next main agent merges every snapshot, and partial snapshots are deleted."""
 
+import io
 import os
 
 import pytest
 
 from coterie.adapters.host_agent import files, storage
+from coterie.node import BlockingNode, CopiesUnreachable, internal_api
+from tests.node.trio_nodes import config
 from tests.waiting import until
 
 
@@ -38,3 +41,21 @@ def test_running_agent_deletes_a_partial_snapshot(host):
     partial.write_bytes(b"coterie backup 1")
     os.utime(partial, (0, 0))
     until(lambda: not partial.exists())
+
+
+def test_snapshot_keeps_the_replicated_data_if_shards_are_unreachable(monkeypatch, caplog):
+    def save_without_shards(node, file, *, sharded=True):
+        if sharded:
+            file.write(b"incomplete" * 1000)
+            raise CopiesUnreachable("cannot back up 1 of 1024 shards")
+        save_snapshot(node, file, sharded=False)
+
+    save_snapshot = internal_api.save_snapshot
+    monkeypatch.setattr(internal_api, "save_snapshot", save_without_shards)
+    with BlockingNode(config("first")) as node:
+        node.map("sessions")["ann"] = 1
+        storage.save_reachable_data(node, snapshot := io.BytesIO())
+    with BlockingNode(config("next")) as node:
+        internal_api.load_snapshot(node, snapshot)
+        assert node.map("sessions")["ann"] == 1
+    assert "cannot leave the sharded maps" in caplog.text
