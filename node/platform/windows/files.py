@@ -201,6 +201,12 @@ def sync_file(fd: int) -> None:
     os.fsync(fd)
 
 
+def sync_path(path: str | Path) -> None:
+    # Windows flushes only a file that is open for writing.
+    with open(path, "r+b", opener=open_file) as file:
+        sync_file(file.fileno())
+
+
 def sync_directory(path: str | os.PathLike[str]) -> None:
     """Do nothing, because the C library cannot open a directory."""
 
