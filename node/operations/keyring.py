@@ -41,6 +41,10 @@ log = logging.getLogger("coterie")
 CONFIRM_TIMEOUT_SECONDS = 30.0
 """Default time, in seconds, for all members to confirm a keyring change."""
 
+MIN_COMMIT_TIMEOUT_SECONDS = 2.0
+"""Minimum time for this member's commit, so that a short timeout does not fail a confirmed change.
+"""
+
 SETTINGS_QUERY_TIMEOUT_SECONDS = 2.0
 """Maximum time for members to report which secret is in their settings."""
 
@@ -97,7 +101,10 @@ class Keys(Handle):
 
         Raises:
             NodeError: The secret is unsafe to use, or the keyring cannot be changed.
-            SyncTimeout: Some members did not confirm in time. The change continues to spread.
+            SyncTimeout: Some members did not confirm in time, or this member's commit stalled. The
+                change continues to spread.
+            DiskError: This member's disk failed. The change may have spread.
+            NodeClosed: This node has left. The change may have spread.
         """
         timeout = check_timeout(timeout)
         keys = self._peer().components.keys
@@ -136,7 +143,10 @@ class Keys(Handle):
 
         Raises:
             NodeError: The secret is unknown, is the only secret, or is still in use.
-            SyncTimeout: Some members did not confirm in time.
+            SyncTimeout: Some members did not confirm in time, or this member's commit stalled. The
+                change continues to spread.
+            DiskError: This member's disk failed. The change may have spread.
+            NodeClosed: This node has left. The change may have spread.
         """
         timeout = check_timeout(timeout)
         keys = self._peer().components.keys
@@ -300,15 +310,20 @@ class Keys(Handle):
     async def _wait_for_confirmation(
         self, keys: KeyringSync, timeout: float, is_in_effect: Callable[[], bool]
     ) -> None:
-        """Wait until all live members have the current keyring.
+        """Wait until all live members have the current keyring, and this member has committed it.
 
         Raises:
             NodeError: A concurrent change superseded the caller's change.
-            SyncTimeout: Some members did not confirm within `timeout` seconds.
+            SyncTimeout: Some members did not confirm in time, or the commit stalled.
+            DiskError: The commit failed.
         """
         runtime = self._runtime()
+        # Request the commit now, because a node that leaves during the wait gives up its disk.
+        disk = runtime.disk
+        save_count = 0 if disk is None else disk.request_commit()
         await trio.lowlevel.checkpoint()
-        with trio.move_on_after(max(0, timeout)):
+        deadline = trio.current_time() + max(0, timeout)
+        with trio.move_on_at(deadline):
             while is_in_effect() and keys.unsynced_members():
                 # A node that has left receives no confirmations, so raise `NodeClosed`.
                 runtime.active_peer()
@@ -317,7 +332,12 @@ class Keys(Handle):
             problem = "the secrets were changed concurrently"
             why = "the other change took effect"
             raise NodeError(problem, why=why, remedy="run coterie keys list")
-        if unsynced := keys.unsynced_members():
+        unsynced = keys.unsynced_members()
+        # The other members confirm before they commit, so a power failure could undo the change.
+        if disk is not None and not unsynced:
+            with trio.move_on_at(max(deadline, trio.current_time() + MIN_COMMIT_TIMEOUT_SECONDS)):
+                await disk.wait_until_saved(save_count)
+        if unsynced or (disk is not None and not disk.has_saved(save_count)):
             running = 1 + len(self._peer().components.roster.running())
             raise SyncTimeout(running - len(unsynced), running, tuple(unsynced))
 
