@@ -17,6 +17,9 @@ from coterie.node.concurrency.starvation import WorkerWatchdog
 
 T = TypeVar("T")
 
+is_simulated = trio.lowlevel.RunVar[bool]("is_simulated", default=False)
+"""Whether this run of trio is a simulation, which a worker thread would make nondeterministic."""
+
 
 class ThreadStartError(OSError):
     """No thread could be started, so the work has not run. A retry may succeed."""
@@ -49,6 +52,17 @@ async def run_in_thread_or_inline(function: Callable[..., T], *args: Any, **opti
         return await run_in_thread(function, *args, **options)
     except ThreadStartError:
         return function(*args)
+
+
+async def access_files(function: Callable[..., T], *args: Any, **options: Any) -> T:
+    """Call `function` like `run_in_thread_or_inline`, but without a thread in a simulation.
+
+    This is for periodic file access. On the event loop, a stalled file system would keep the node
+    from answering probes.
+    """
+    if is_simulated.get():
+        return function(*args)
+    return await run_in_thread_or_inline(function, *args, **options)
 
 
 class _ResultWaiter(WorkerWatchdog):

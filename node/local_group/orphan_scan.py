@@ -126,7 +126,8 @@ class OrphanScan:
 
     async def _recover_if_changed(self, number: int) -> None:
         subdir = self._dir.path(number)
-        if _database_fingerprint(subdir) != self._fingerprints.get(subdir):
+        fingerprint = await self._dir.read_in_thread(_database_fingerprint, subdir)
+        if fingerprint != self._fingerprints.get(subdir):
             await self._recover(number)
         self._recovering.remove(number)
         self._mark_announced(number)
@@ -165,7 +166,8 @@ class OrphanScan:
                     error,
                     extra=log_event("data.part_unusable", "path", "reason"),
                 )
-            self._fingerprints[subdir] = _database_fingerprint(subdir)
+            fingerprint = await self._dir.read_in_thread(_database_fingerprint, subdir)
+            self._fingerprints[subdir] = fingerprint
 
 
 def _database_fingerprint(subdir: Path) -> object:
