@@ -228,6 +228,8 @@ class Driver:
                     disk_errors.append(str(fault))
             elif isinstance(effect, MemberEvent):
                 self.applications.on_member_event(host, effect)
+            elif isinstance(effect, OperatorWarning) and effect.kind == "rewound":
+                self.checkers.on_rewind_alarm(host, self.queue.now)
             elif isinstance(effect, QuorumChanged | OperatorWarning):
                 # These effects are only advisory, and no real application runs here.
                 continue

@@ -133,7 +133,9 @@ class Promotion:
             peer.components.rebalancer.settings = config.copies, 0
             self._become_full_member()
             with suppress(SyncTimeout):
-                await member.sync(acks="all", timeout=STORED_DATA_TIMEOUT_SECONDS)
+                await wait_until_replicated(
+                    runtime_of(member), "all", STORED_DATA_TIMEOUT_SECONDS, reports_rewind=False
+                )
             self._done.set()
             while peer.phase != "left":  # noqa: ASYNC110
                 await trio.sleep(POLL_SECONDS)
@@ -151,5 +153,5 @@ class Promotion:
                 state.has_writes() if state.is_active else runtime.options.needs_remote_disk
             ):
                 with suppress(SyncTimeout):
-                    await wait_until_replicated(runtime, acks, POLL_SECONDS)
+                    await wait_until_replicated(runtime, acks, POLL_SECONDS, reports_rewind=False)
                     return

@@ -211,6 +211,11 @@ class Checkers:
         elif host.peer is not None:
             self.queries.on_query_done(host, host.peer, effect, now, fault_free=fault_free)
 
+    def on_rewind_alarm(self, host: Host, now: int) -> None:
+        """Report a false alarm: the simulator never restores the memory of a process."""
+        detail = "the process has found one of its dots on another member before it issued the dot"
+        self.violations.append(Violation(invariant_of(Rule.UNIQUE_DOTS), host.name, now, detail))
+
     def on_livelock(self, host: Host, now: int) -> None:
         """Report a process that keeps waking up at the same instant, and abort the run."""
         detail = f"the process woke up {MAX_WAKEUPS_PER_INSTANT} times at the same instant"

@@ -207,3 +207,11 @@ def test_leave_event_counts_as_forced_only_if_the_claim_is_a_forced_leave(state,
     membership._store(claim._replace(state=state, accuser="n1"))
     checkers.suspicions.on_member_event(host, peer, event, sim._driver.queue.now)
     assert [violation.invariant.name for violation in checkers.violations] == found
+
+
+def test_alarm_about_a_restore_is_reported() -> None:
+    sim = formed_cluster()
+    _, peer = process(sim, 1)
+    peer.components.replication.rewinds.on_remote_counter("n0", 1000, sim._driver.queue.now)
+    sim.run(2.0)
+    assert violated_invariants(sim) == {"one-dot"}
