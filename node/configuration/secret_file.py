@@ -17,7 +17,7 @@ import trio
 
 from coterie.gossip.encryption.keyring_sync import KeyringSync
 from coterie.node.concurrency.node_lock import uninterrupted
-from coterie.node.concurrency.worker_threads import access_files, run_in_thread_or_inline
+from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
 from coterie.node.configuration.key_derivation import as_key, cluster_key
 from coterie.node.configuration.loading import FileSecret, file_version, read_file_secret
 from coterie.node.errors import ConfigError
@@ -36,17 +36,6 @@ class SecretFileWatcher:
         self.secret = secret
         """The most recent configured secret."""
         self._last_error = ""
-
-    async def _is_modified(self) -> bool:
-        """Return whether the file has changed, without blocking on a stalled file system."""
-        secret = self.secret
-        if not isinstance(secret, FileSecret) or secret.path is None:
-            return False
-        limiter = trio.CapacityLimiter(1)
-        version = await access_files(
-            file_version, secret.path, limiter=limiter, abandon_on_cancel=True
-        )
-        return version != secret.version
 
     def refresh(self) -> bool:
         """Reread the file if it was modified, and return whether it has a different secret."""
@@ -77,7 +66,7 @@ class SecretFileWatcher:
         """Pass the key of each new secret to `on_change`, which may return a warning."""
         while isinstance(self.secret, FileSecret):
             await trio.sleep(CHECK_INTERVAL_SECONDS)
-            if not (await self._is_modified() and self.refresh()):
+            if not self.refresh():
                 continue
             secret = bytes(self.secret)
             if as_key(secret) is None:

@@ -7,8 +7,6 @@ import pytest
 import trio
 
 from coterie import Config, Node
-from coterie.node.configuration import secret_file
-from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.local_group import group, orphan_scan
 from coterie.node.local_group.shared_data_dir import SharedDataDir
 from coterie.sim.app import SimulatedCluster, run
@@ -21,7 +19,6 @@ def short_intervals(monkeypatch):
     monkeypatch.setattr(orphan_scan, "FIRST_SCAN_DELAY_SECONDS", 0.01)
     monkeypatch.setattr(orphan_scan, "SCAN_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr(group, "CHECK_INTERVAL_SECONDS", 0.01)
-    monkeypatch.setattr(secret_file, "CHECK_INTERVAL_SECONDS", 0.01)
 
 
 async def find_calls_on_loop(monkeypatch, directory, awaited):
@@ -62,13 +59,6 @@ async def test_local_group_checks_its_data_directory_in_a_thread(
         with trio.fail_after(10):
             while await find_calls_on_loop(monkeypatch, tmp_path, tmp_path):
                 pass
-
-
-async def test_secret_file_is_checked_in_a_thread(tmp_path, monkeypatch):
-    path = tmp_path / "secret"
-    path.write_text(new_secret(), "ascii")
-    async with Node(Config(name="n", bind="127.0.0.1:0", secret_file=path)):
-        assert not await find_calls_on_loop(monkeypatch, tmp_path, path)
 
 
 async def test_node_stops_during_a_stalled_scan(tmp_path, monkeypatch):
