@@ -6,7 +6,7 @@ from coterie.crdt import CausalContext
 from coterie.gossip.effects import OperatorWarning
 from coterie.gossip.replication.rewinds import QUARANTINE_NS
 from coterie.gossip.timing import SECOND
-from coterie.gossip.wire.messages import Delta, DeltaEnd, WriteAck
+from coterie.gossip.wire.messages import ContextReport, Delta, DeltaEnd, WriteAck
 from tests.gossip.replication.clusters import settled_cluster
 from tests.gossip.virtual_network import peer_with_puppet
 
@@ -100,4 +100,14 @@ def test_delta_with_an_unissued_dot_raises_the_alarm_before_its_merge():
     puppet.streams(peer, Delta(0, DeltaEnd.DONE, fragment))
     net.run(0.1)
     assert "forgotten" in peer.map("m")
+    assert len(alarms(net, peer)) == 1
+
+
+def test_report_with_an_unissued_dot_raises_the_alarm():
+    net, peer, puppet = peer_with_puppet()
+    _, twin, _ = peer_with_puppet()
+    twin.map("m")["forgotten"] = 1
+    data_hash = twin.components.replication.hash()
+    puppet.streams(peer, ContextReport(data_hash, twin.store.summary(), b""))
+    net.run(0.1)
     assert len(alarms(net, peer)) == 1
