@@ -6,32 +6,43 @@ members ignore that write, because they have seen dot 11, and they acknowledge i
 reason. The process has been *rewound*.
 
 Only this process issues the dots of its replica. A member that has a later dot than the process
-itself therefore proves a rewind. The process recovers by pulling its forgotten writes, after which
-its dots are new again. Until then, it must confirm no write.
+itself therefore proves a rewind. The process then pulls its forgotten writes, after which its dots
+are new again. A pull is not enough, however: it skips the forgotten write with dot 11, and it can
+remove an older entry that the new write with dot 11 has replaced. The process therefore also
+repairs its values with a range sync. Until that has ended, the process confirms no write.
 """
 
 from __future__ import annotations
 
 from coterie.crdt import CausalContext, Store
-from coterie.gossip.diagnostics.operator_warnings import OperatorWarnings
-from coterie.gossip.timing import SECOND
+from coterie.crdt.core.context import Dot
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.timing import MILLISECOND, SECOND
+
+from .divergence import DivergenceRepair
 
 QUARANTINE_NS = 2 * SECOND
-"""For this long after a detection, no write is confirmed. The pull can end within a millisecond,
-while another thread is still between its write and its `sync`.
+"""For this long after a detection, no write is confirmed. The recovery can be very short, and
+another thread may still be between its write and its `sync`.
 """
+
+RECOVERY_POLL_NS = 50 * MILLISECOND
 
 
 class RewindDetector:
     """Compares this process's dots with those of other members, and decides which waits fail."""
 
-    def __init__(self, store: Store, warnings: OperatorWarnings) -> None:
+    def __init__(self, shared: PeerContext, store: Store, divergence: DivergenceRepair) -> None:
+        self._timers = shared.timers.scope(RewindDetector)
+        self._warnings = shared.warnings
         self._store = store
-        self._warnings = warnings
+        self._divergence = divergence
         self._detected_at: int | None = None
         """The time of the latest detection, or None if there has been none."""
         self._forgotten_by_member: dict[str, int] = {}
-        """The highest forgotten counter that each running member is known to have."""
+        """The highest forgotten counter that each running member has. Empty after the recovery."""
+        self._repair_source: str | None = None
+        """The member with which the latest repair of the recovery has started."""
         self._reused_through = 0
         """A local write may have reused its dot if its counter is not above this counter."""
         self._reported_through = 0
@@ -43,7 +54,25 @@ class RewindDetector:
             self._detected_at = now
             self._forgotten_by_member[name] = max(counter, self._forgotten_by_member.get(name, 0))
             self._reused_through = max(counter, self._reused_through)
+            self._repair_source = None
             self._warnings.warn("rewound", now)
+            self._timers.set("recovery", now + RECOVERY_POLL_NS, self._recover)
+
+    def _recover(self, now: int) -> None:
+        """Start a repair once the pull has ended, and again if that repair is abandoned."""
+        forgotten = self._forgotten_by_member
+        if not forgotten:
+            return
+        source = max(forgotten, key=forgotten.__getitem__)
+        has_pulled = forgotten[source] <= self._store.context.last(self._store.replica)
+        if has_pulled and self._divergence.start_repair(source, now):
+            self._repair_source = source
+        self._timers.set("recovery", now + RECOVERY_POLL_NS, self._recover)
+
+    def on_range_sync_done(self, name: str) -> None:
+        """End the recovery, if the range sync with the member `name` was its repair."""
+        if name == self._repair_source:
+            self._forgotten_by_member.clear()
 
     def forget(self, name: str) -> None:
         """Stop waiting for the forgotten writes that only the departed member `name` had.
@@ -72,12 +101,16 @@ class RewindDetector:
         """Return whether a wait for the writes `dots` that began at `started_at` must fail."""
         if self._detected_at is None:
             return False
-        replica = self._store.replica
-        has_reused_dot = any(
-            name == replica and first <= self._reused_through for name, first, _ in dots.spans()
-        )
+        has_reused_dot = any(self.may_be_reused((name, first)) for name, first, _ in dots.spans())
         return has_reused_dot or self._is_quarantined(started_at)
 
+    def may_be_reused(self, dot: Dot) -> bool:
+        """Return whether a forgotten write may have the same dot as the local write `dot`."""
+        replica, counter = dot
+        return replica == self._store.replica and counter <= self._reused_through
+
     def _is_quarantined(self, started_at: int) -> bool:
-        """Return whether a wait that began at `started_at` overlaps a quarantine."""
-        return self._detected_at is not None and started_at <= self._detected_at + QUARANTINE_NS
+        """Return whether a wait that began at `started_at` overlaps a recovery or quarantine."""
+        if self._detected_at is None:
+            return False
+        return bool(self._forgotten_by_member) or started_at <= self._detected_at + QUARANTINE_NS

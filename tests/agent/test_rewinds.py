@@ -60,6 +60,13 @@ async def test_retry_with_the_same_idempotency_key_confirms_no_lost_write(agent)
     assert status == 200
 
 
+async def test_retry_confirms_no_lost_write_although_another_client_got_the_failure(agent):
+    key = {"Idempotency-Key": "first"}
+    await request(agent, "PUT", "/v1/maps/m/a", '{"value": 1}', key)
+    assert_problem(await request(agent, "PUT", "/v1/maps/m/b?acks=1", '{"value": 1}'), 503)
+    assert_problem(await request(agent, "PUT", "/v1/maps/m/a?acks=1", '{"value": 1}', key), 422)
+
+
 async def test_dashboard_works_and_leaves_the_failure_to_the_writer(agent):
     await request(agent, "PUT", "/v1/maps/m/a", '{"value": 1}')
     status, _, content = await request(agent, "GET", "/v1/dashboard/agreement")

@@ -18,9 +18,10 @@ def plant_forgotten_writes(node, holder):
 
 
 def announce_forgotten_writes(node):
-    """Tell `node` that another member has a dot that `node` has yet to issue."""
+    """Tell `node` that its next dot was used before, and let the recovery end at once."""
     peer = internal_api.peer(node)
     runtime = internal_api.runtime_of(node)
     counter = peer.store.context.last(peer.store.replica) + 1
     rewinds = peer.components.replication.rewinds
     runtime.apply(rewinds.on_remote_counter, "holder", counter, runtime.now())
+    rewinds._forgotten_by_member.clear()

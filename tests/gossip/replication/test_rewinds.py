@@ -111,3 +111,18 @@ def test_report_with_an_unissued_dot_raises_the_alarm():
     puppet.streams(peer, ContextReport(data_hash, twin.store.summary(), b""))
     net.run(0.1)
     assert len(alarms(net, peer)) == 1
+
+
+def test_sync_works_again_only_when_the_data_is_complete():
+    net, (restored, other, _) = restored_cluster(100)
+    rewinds = rewinds_of(restored)
+    # This write replaces an entry from before the snapshot, and reuses a dot.
+    restored.map("m")[restored.name] = "lost"
+
+    def can_sync():
+        rewinds.on_sync_failed(restored.context())
+        return alarms(net, restored) and not rewinds.must_fail_sync(net.now)
+
+    net.until(can_sync, 30)
+    assert len(restored.map("forgotten")) == 100
+    assert restored.map("m").keys() == other.map("m").keys()
