@@ -116,12 +116,13 @@ def over_grpc(against: str) -> Iterator[Measurement]:
 
 
 @contextmanager
-def consul() -> Iterator[Server]:
-    """Run an in-memory Consul server."""
+def consul(*options: str) -> Iterator[Server]:
+    """Run an in-memory Consul server on loopback."""
     names = ("http", "server", "serf-lan", "serf-wan")
     ports = {name: free_port(SOCK_STREAM) for name in names}
     argv = ["consul", "agent", "-dev", "-bind", "127.0.0.1", "-dns-port", "-1", "-grpc-port", "-1"]
     argv += [f"-{name}-port={port}" for name, port in ports.items()]
+    argv += ["-hcl=disable_update_check=true", *options]
     with run_server(argv, f"http://127.0.0.1:{ports['http']}", "/v1/status/leader", ":") as server:
         yield server
 
