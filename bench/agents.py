@@ -130,7 +130,7 @@ class Agents(ExitStack):
         `release_command` and `member_command`.
         """
         super().__init__()
-        self._command = command
+        self.command = command
         self._directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="coterie-")))
         self._started_count = 0
         self.secret = new_secret()
@@ -164,8 +164,8 @@ class Agents(ExitStack):
         argv += ["--bind", bind, "--http", "127.0.0.1:0", *options]
         path = self._directory / f"{name}.log"
         with path.open("wb") as log:
-            if self._command:
-                process = subprocess.Popen([*self._command, *argv], stderr=log)
+            if self.command:
+                process = subprocess.Popen([*self.command, *argv], stderr=log)
             else:
                 process = spawn_agent(log, *argv)
         agent = Agent(name, process, path)

@@ -1,5 +1,7 @@
 """Measures a job that writes as fast as it can to one replica. Needs Linux.
 
+The topic also runs the bursts of requests in `bursts.py`.
+
 After each batch of writes, the writer stores a `Mark` with its write count and the time in a
 replicated map. The lag of the replica or the disk is the age of the latest mark that it has, so the
 lag of the disk is what a kill would lose.
@@ -22,6 +24,7 @@ from tempfile import TemporaryDirectory
 from typing import Literal, NamedTuple
 
 from coterie.bench.agents import memory_mib
+from coterie.bench.bursts import BURSTS, Burst, measure_burst
 from coterie.bench.case_names import select_cases
 from coterie.bench.measure import Measurement, Progress, summarize
 from coterie.bench.overload_member import MARK_MAP, Mark, Options
@@ -114,11 +117,15 @@ class Member:
 def measure(
     progress: Progress, *, full: bool = False, only: str = "", seconds: int = 60
 ) -> Iterator[Measurement]:
-    """Run each case whose name contains `only` for `seconds`."""
-    cases = {case.name: case for case in (FULL_CASES if full else CASES)}
+    """Run each case whose name contains `only`. A job runs for `seconds`."""
+    available: tuple[Case | Burst, ...] = (FULL_CASES if full else CASES) + BURSTS
+    cases = {case.name: case for case in available}
     for case in select_cases(cases, only, progress).values():
         progress(case.name)
-        yield from report(case, list(run_case(case, seconds)))
+        if isinstance(case, Burst):
+            yield from measure_burst(case, progress)
+        else:
+            yield from report(case, list(run_case(case, seconds)))
 
 
 def report(case: Case, samples: list[Sample]) -> Iterator[Measurement]:
