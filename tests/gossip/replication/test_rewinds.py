@@ -113,7 +113,8 @@ def test_report_with_an_unissued_dot_raises_the_alarm():
     assert len(alarms(net, peer)) == 1
 
 
-def test_sync_works_again_only_when_the_data_is_complete():
+def test_sync_works_again_only_when_the_data_is_complete(monkeypatch):
+    monkeypatch.setattr("coterie.gossip.replication.rewinds.QUARANTINE_NS", 0)
     net, (restored, other, _) = restored_cluster(100)
     rewinds = rewinds_of(restored)
     # This write replaces an entry from before the snapshot, and reuses a dot.
