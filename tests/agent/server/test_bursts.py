@@ -16,7 +16,6 @@ from coterie.agent.http import entries, metrics
 from coterie.crdt import LWWMap
 from coterie.crdt.store.read_copy import MAX_DIRECT_READ_LEAVES, ReadCopy
 from coterie.node import Config, Node, internal_api
-from coterie.node.backup.backup import Backup
 from coterie.node.concurrency import client_turns
 from coterie.node.data import large_reads
 from coterie.node.operations import write_acks
@@ -99,7 +98,6 @@ def short_turns(monkeypatch):
     [
         ("/v1/maps/m", entries, "collection_response"),
         ("/metrics", metrics, "text_format"),
-        ("/v1/backup", Backup, "chunks"),
     ],
 )
 async def test_other_tasks_run_during_a_burst(monkeypatch, short_turns, target, owner, function):
@@ -119,6 +117,15 @@ async def test_other_tasks_run_during_a_burst_of_grpc_calls(monkeypatch, short_t
                 channel.call("/coterie.v1.Data/Get", v1.GetRequest(names=["m"]).SerializeToString())
             channel.flush()
             assert await most_calls_per_round(calls, CLIENTS) < CLIENTS / 2
+
+
+async def test_backup_takes_turns(monkeypatch):
+    async with running_agent(monkeypatch) as agent:
+        agent.node.map("m").update({str(number): number for number in range(2000)})
+        await internal_api.sort_new_keys(agent.node)
+        slices = count_calls(monkeypatch, internal_api, "end_slice")
+        await read_until(await agent.send("GET /v1/backup"), b"\r\n0\r\n\r\n")
+        assert len(slices) > 1
 
 
 @pytest.mark.parametrize("target", ["/healthz", "/readyz", "/metrics"])
