@@ -37,7 +37,7 @@ class RewindDetector:
         self._warnings = shared.warnings
         self._store = store
         self._divergence = divergence
-        self._detected_at: int | None = None
+        self.detected_at: int | None = None
         """The time of the latest detection, or None if there has been none."""
         self._forgotten_by_member: dict[str, int] = {}
         """The highest forgotten counter that each running member has. Empty after the recovery."""
@@ -51,7 +51,7 @@ class RewindDetector:
     def on_remote_counter(self, name: str, counter: int, now: int) -> None:
         """Check `counter`, the highest counter of this process that the member `name` has."""
         if counter > self._store.context.last(self._store.replica):
-            self._detected_at = now
+            self.detected_at = now
             self._forgotten_by_member[name] = max(counter, self._forgotten_by_member.get(name, 0))
             self._reused_through = max(counter, self._reused_through)
             self._repair_source = None
@@ -99,7 +99,7 @@ class RewindDetector:
 
     def must_fail_acks(self, dots: CausalContext, started_at: int) -> bool:
         """Return whether a wait for the writes `dots` that began at `started_at` must fail."""
-        if self._detected_at is None:
+        if self.detected_at is None:
             return False
         has_reused_dot = any(self.may_be_reused((name, first)) for name, first, _ in dots.spans())
         return has_reused_dot or self._is_quarantined(started_at)
@@ -111,6 +111,6 @@ class RewindDetector:
 
     def _is_quarantined(self, started_at: int) -> bool:
         """Return whether a wait that began at `started_at` overlaps a recovery or quarantine."""
-        if self._detected_at is None:
+        if self.detected_at is None:
             return False
-        return bool(self._forgotten_by_member) or started_at <= self._detected_at + QUARANTINE_NS
+        return bool(self._forgotten_by_member) or started_at <= self.detected_at + QUARANTINE_NS

@@ -6,6 +6,9 @@ no client needs, so a check waits for a slot instead of failing with "Too many o
 
 from __future__ import annotations
 
+from typing import Protocol
+from weakref import WeakSet
+
 import trio
 
 from coterie.node.concurrency.node_lock import uninterrupted
@@ -25,12 +28,21 @@ def connection_limit(fd_limit: int) -> int:
     return max(fd_limit - RESERVED_FDS, fd_limit // 2)
 
 
+class Evictor(Protocol):
+    def evict(self) -> bool:
+        """Close an idle connection, and return whether there was one."""
+
+
 @uninterrupted
 class DescriptorBudget:
     """Counts the client connections and the running network checks of an event loop."""
 
     def __init__(self) -> None:
         self.check_slots = trio.CapacityLimiter(MAX_CONCURRENT_CHECKS)
+        self.evictors: WeakSet[Evictor] = WeakSet()
+        """The servers whose connections are counted."""
+        self.connection_closed = trio.lowlevel.ParkingLot()
+        """A server waits here until an evicted connection has finished closing."""
         self._connections = 0
         self.add_connections(0)
 

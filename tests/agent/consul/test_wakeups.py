@@ -130,7 +130,7 @@ async def measured_rounds():
 
     def use_turn():
         counts[number] += 1
-        client_turns._TURNS.get().ends_at = trio.current_time() - 1
+        client_turns._TURNS.get().ends_at = client_turns.perf_counter() - 1
 
     async def count_rounds():
         nonlocal number
@@ -213,3 +213,24 @@ async def test_burst_of_events_takes_linear_work(monkeypatch):
         for number in range(count):
             nursery.start_soon(events.fire, ConsulRequest("deploy", {}, b"%d" % number))
     assert len(delivered) < count * count / 4
+
+
+async def test_blocked_list_keeps_its_index_after_its_eviction_from_the_cache(monkeypatch):
+    monkeypatch.setattr(blocking_queries, "MAX_CACHE_BYTES", 0)
+    async with discovery_agent() as agent:
+        await agent.put("kv/app/a", 1)
+        index = (await agent.http_request("GET", "kv/app/?keys")).index
+        replies = []
+
+        async def query():
+            replies.append(await agent.http_request("GET", f"kv/app/?keys&index={index}&wait=1s"))
+
+        async def is_blocked():
+            return await count_blocked_queries() == 1
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(query)
+            await eventually(is_blocked)
+            await agent.put("kv/jobs/a", 1)
+            await agent.http_request("GET", "kv/jobs/a")
+        assert replies[0].index == index

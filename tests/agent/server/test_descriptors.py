@@ -150,6 +150,16 @@ async def test_servers_share_the_descriptors(monkeypatch):
         assert not waiting.is_readable()
 
 
+async def test_idle_connections_of_one_server_make_way_for_another_server(monkeypatch):
+    monkeypatch.setattr(descriptors, "file_limit", lambda: 80)
+    stream = REQUEST.replace(b"/", b"/stream", 1)
+    async with serving(40) as connect_first, serving(40) as connect_second:
+        for _ in range(40):
+            assert b" 200 " in await connect_first(REQUEST).recv(1000)
+        for _ in range(40):
+            assert b" 200 " in await connect_second(stream).recv(1000)
+
+
 @pytest.mark.parametrize(("clients", "expected"), [(0, 50), (128, 32)])
 async def test_checks_use_only_descriptors_that_clients_leave(clients, expected, monkeypatch):
     running = []
