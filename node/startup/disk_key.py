@@ -43,4 +43,4 @@ def _sync_file_and_name(path: Path) -> None:
                 platform.sync_directory(directory)
     except OSError as error:
         problem = f"the disk key in {str(path)!r} cannot be saved"
-        raise StartError(problem, why=str(error), remedy=REMEDY_DISK_SPACE) from None
+        raise StartError(problem, why=str(error), remedy=REMEDY_DISK_SPACE, cause="disk") from None
