@@ -3,6 +3,8 @@
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
+from coterie.sim.app import SimulatedClusters as SimulatedClusters  # noqa: PLC0414
+
 if TYPE_CHECKING or find_spec("coterie_pytest") is None:
     # This is the same file. Type checkers trust only the path inside the typed package, and a
     # checkout that is not installed has no other path.

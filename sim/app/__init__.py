@@ -28,7 +28,8 @@ and the other sources of nondeterminism that `docs/reference/simulator.md` lists
 """
 
 from coterie.sim.app.cluster import SimulatedCluster
+from coterie.sim.app.fixture import SimulatedClusters
 from coterie.sim.app.runner import Outcome, run
 from coterie.sim.app.verdicts import CrashedError
 
-__all__ = ["CrashedError", "Outcome", "SimulatedCluster", "run"]
+__all__ = ["CrashedError", "Outcome", "SimulatedCluster", "SimulatedClusters", "run"]
