@@ -20,7 +20,7 @@ SIZE = 5
 
 IDLE_SECONDS = 10.0
 
-CRASH_TRIALS = 11
+CRASH_TRIALS = 36
 """Number of agents killed per product. One trial depends on when the next probe happens."""
 
 STAGGER_SECONDS = 3.0

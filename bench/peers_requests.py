@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from http.client import HTTPConnection
-from importlib.util import find_spec
 from itertools import product
 from shutil import which
 from socket import SOCK_STREAM
@@ -63,9 +62,11 @@ def compare_rates(
 
 
 def over_grpc(against: str) -> Iterator[Measurement]:
-    """Measure gRPC with a grpcio client, including the release in `against` if it is set."""
-    if not find_spec("grpc"):
-        return
+    """Measure gRPC with a grpcio client, including the release in `against` if it is set.
+
+    Raises:
+        ModuleNotFoundError: grpcio or protobuf is not installed.
+    """
     import grpc  # type: ignore[import-not-found,import-untyped,unused-ignore]
 
     from coterie.agent.grpc.values import to_message, v1

@@ -3,6 +3,7 @@
 import sys
 from contextlib import ExitStack
 from subprocess import CalledProcessError
+from types import ModuleType
 
 import pytest
 
@@ -45,6 +46,26 @@ def test_request_rates_are_measured_for_http_and_grpc(small):
     etcd, earlier = measurements[-1].comparisons
     assert etcd.value is None
     assert earlier.ratio
+
+
+@pytest.mark.parametrize("package", ["grpc", "google.protobuf.descriptor_pb2"])
+def test_missing_grpc_package_skips_only_the_grpc_case(package, monkeypatch):
+    # The case imports grpcio first, and this test must not depend on that package.
+    monkeypatch.setitem(sys.modules, "grpc", ModuleType("grpc"))
+    monkeypatch.setitem(sys.modules, package, None)
+    # An earlier test may have imported the modules that need protobuf.
+    for module in "values", "descriptors":
+        monkeypatch.delitem(sys.modules, f"coterie.agent.grpc.{module}", raising=False)
+    earlier = ["large_data_set", "watchers", "notification_latency", "over_http"]
+    later = ["process_lifetime", "crdt_speed", "startup", "idle"]
+    cluster_cases = ["concurrent_start", "faults"]
+    for module, names in (peers, earlier + later), (peers_clusters, cluster_cases):
+        for name in names:
+            monkeypatch.setattr(module, name, lambda *_, name=name: [name])
+    notes = []
+    assert list(peers.measure(notes.append)) == earlier + later + cluster_cases
+    (note,) = [note for note in notes if note.startswith("skipping gRPC: ")]
+    assert package in note
 
 
 @pytest.mark.long
@@ -102,8 +123,8 @@ def test_crash_detection_is_the_median_of_trials_in_a_full_cluster(small, monkey
     monkeypatch.setattr(peers_clusters, "kill_one", kill)
     monkeypatch.setattr(peers_clusters, "pause_half", lambda cluster, seconds: len(cluster.running))
     detection, recovery = peers_clusters.faults(5)
-    assert sizes == [5] * 11
-    assert (detection.low, detection.value, detection.high) == (1, 36, 121)
+    assert sizes == [5] * 36
+    assert (detection.low, detection.value, detection.high) == (1, (18**2 + 19**2) / 2, 36**2)
     assert recovery.value == 5
 
 
