@@ -28,6 +28,7 @@ from coterie.gossip.encryption.keyring_sync import KeyringSync, secret_id
 from coterie.gossip.member import State, has_disk
 from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
 from coterie.node.configuration.durations import check_timeout
+from coterie.node.configuration.flags import check_flags
 from coterie.node.configuration.key_derivation import as_key, cluster_key
 from coterie.node.configuration.loading import normalize_secret
 from coterie.node.coordination.handles import Handle
@@ -148,6 +149,7 @@ class Keys(Handle):
             DiskError: This member's disk failed. The change may have spread.
             NodeClosed: This node has left. The change may have spread.
         """
+        check_flags(force=force)
         timeout = check_timeout(timeout)
         keys = self._peer().components.keys
         self._check_can_change()
@@ -192,6 +194,7 @@ class Keys(Handle):
         timeout: float | timedelta | None = CONFIRM_TIMEOUT_SECONDS,
     ) -> builtins.list[str]:
         """Expel members and rotate the secret. See `Node.expel`."""
+        check_flags(force=force)
         timeout = check_timeout(timeout)
         if isinstance(names, str):
             names = [names]
