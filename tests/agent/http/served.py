@@ -13,7 +13,7 @@ from tests.agent.http.calling import http_request
 @asynccontextmanager
 async def served(**settings):
     """Run an agent with `settings`, and yield its HTTP address without the scheme."""
-    config = Config(name="agent", bind="127.0.0.1:0", **{"http": "127.0.0.1:0"} | settings)
+    config = Config(name="agent", **{"bind": "127.0.0.1:0", "http": "127.0.0.1:0"} | settings)
     with open_listeners(config) as listeners:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve, config, listeners)
