@@ -27,6 +27,9 @@ MAX_LISTED_PLACES = 4
 MAX_NOTES_PER_KIND = 8
 MAX_MESSAGE_CHARS = 4000
 
+COLLECTION = re.compile(r"[\[{].*[\]}]| \((([^(),]*,){3}|.{0,200}\.\.\.).*\)")
+"""Matches a list, set or dict, and a tuple that is long or abbreviated."""
+
 RECENT_READ_NS = SECOND
 """The reads this close to a task's last read count as parts of the check that has failed."""
 
@@ -105,8 +108,11 @@ class Selection:
         chosen = {}
         for same_name in group_by(related, lambda place: place.names[0]).values():
             best = max(ranks[place].key_match for place in same_name)
+            # A message with many keys may list the intact ones, so it rules out no other key.
+            keys = {place.path[1:2] for place in same_name if ranks[place].key_match == best}
+            is_listing = len(keys) > MAX_LISTED_PLACES
             for place in same_name:
-                if ranks[place].key_match == best or len(place.path) == 1:
+                if ranks[place].key_match == best or len(place.path) == 1 or is_listing:
                     chosen[place] = ranks[place]
         return chosen
 
@@ -165,12 +171,34 @@ def _texts(error: BaseException) -> tuple[str, str, str]:
     messages = []
     source = []
     for leaf in leaf_exceptions(error):
-        message = " ".join(map(str, leaf.args))[:MAX_MESSAGE_CHARS]
-        # pytest adds the contents of a whole value, most of whose keys are unrelated.
-        messages.append(re.sub(r"\b(LWWMap|ORMap|ORSet)\(.*", "", message))
+        message = _remove_unrelated_keys(" ".join(map(str, leaf.args)))
+        messages.append(message[:MAX_MESSAGE_CHARS])
         source += [frame.line or "" for frame in extract_tb(leaf.__traceback__)[-1:]]
     headlines = [message.partition("\n")[0] for message in messages]
     return _words(" ".join(headlines)), _words(" ".join(messages)), _words(" ".join(source))
+
+
+def _remove_unrelated_keys(message: str) -> str:
+    """Remove pytest's whole collections and counts, whose keys would hide the key that differs."""
+    message = re.sub(r"\b(LWWMap|ORMap|ORSet)\(.*", "", message)
+    start = re.search(r"^assert ", message, re.MULTILINE)
+    if start is None:
+        return message
+    own, added = message[: start.start()], message[start.start() :]
+    added = added.partition("\n  Full diff:")[0]
+    added = re.sub(r"\n  Common items:\n.*(\n   .*)*", "", added)
+    # A count or an index would match a key that is a number.
+    added = re.sub(r"\b(Omitting|contains|At index) \d+", "", added)
+    is_about_lengths = " = len(" in added
+    lines = added.split("\n")
+    for index, line in enumerate(lines):
+        # A collection that should be empty has only offending keys.
+        if index == 0 and re.match(r"assert not [\[{]|.* == (\[\]|\{\}|set\(\))$", line):
+            continue
+        if index == 0 or re.match(r" +\+ +(where|and) ", line):
+            rest = COLLECTION.sub(" ", line)
+            lines[index] = re.sub(r" \d+(?= [=<>!]|$)", "", rest) if is_about_lengths else rest
+    return own + "\n".join(lines)
 
 
 def _words(text: object) -> str:
