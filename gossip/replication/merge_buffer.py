@@ -69,7 +69,7 @@ class MergeBuffer:
         if store.is_missing_batches(fragment):
             return Outcome.TOO_EARLY
         # Only the full context shows whether the sender has garbage-collected a local write.
-        if sender is not None and needs_full_context(store, fragment):
+        if sender is not None and needs_full_context(store, fragment, store.update_log.is_stable):
             return Outcome.NEEDS_FULL_CONTEXT
         store.join(fragment)
         return Outcome.MERGED

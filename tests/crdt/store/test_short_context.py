@@ -16,4 +16,16 @@ def test_unmentioned_write_needs_the_full_context_once_it_has_expired(seconds, i
     receiver.open("m", LWWMap).put("key", "old", ttl=10)
     now += seconds * SECOND
     sender.open("m", LWWMap)["key"] = "new"
-    assert needs_full_context(receiver, sender.state()) == is_needed
+    assert needs_full_context(receiver, sender.state(), receiver.update_log.is_stable) == is_needed
+
+
+def test_unmentioned_stable_write_needs_the_full_context_whatever_the_clocks_say():
+    now = 10**18
+    receiver = Store("receiver", HybridClock(lambda: now))
+    sender = Store("sender", HybridClock(lambda: now))
+    receiver.open("m", LWWMap).put("key", "old", ttl=10)
+    sender.open("m", LWWMap)["key"] = "new"
+    assert not needs_full_context(receiver, sender.state(), receiver.update_log.is_stable)
+
+    receiver.truncate_log(receiver.context.copy())
+    assert needs_full_context(receiver, sender.state(), receiver.update_log.is_stable)
