@@ -179,7 +179,7 @@ def restore(node: Handle, chunks: list[bytes]) -> bool:
             if not restoration.is_selected(key):
                 checkers.data.damaged_keys[key] = Exemption.FOREIGN_CLUSTER_STATE
         if not restoration.provenance.is_own:
-            checkers.exemptions.on_foreign_restore(node._host)
+            checkers.exemptions.on_foreign_restore(node._host, set(saved_keys))
     node._record_action("restores a backup")
     checkers.exemptions.on_copy_restored(restoration.saved_context, None, node._driver.queue.now)
     while merge.merge_next_range(merged_ranges):

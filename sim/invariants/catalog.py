@@ -161,6 +161,7 @@ class Exemption(StrEnum):
     HEIR_RENAMED = "a renamed heir waits for an expected member", "DATA-40"
     HOLDER_FORGOTTEN = "no directory remembers the holder of the rights", "DATA-42"
     LEAVER_WRITES_LOST = "the last writes of a leaving process were lost", "DATA-42"
+    HEIR_RECORD_SKIPPED = "a restore in another cluster omitted the record of the heir", "DATA-42"
     LATE_RIGHTS = "rights may have arrived after the horizon", "DATA-42"
     # Expulsions.
     READER_EXPELLED = "the reader was expelled", "MEMBER-13"

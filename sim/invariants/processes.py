@@ -53,6 +53,8 @@ class Process:
     """The time at which the process began to leave, or None if it never did."""
     heir: str = ""
     """The replica that agreed to inherit the process's bounded-counter rights."""
+    is_heir_record_skipped: bool = False
+    """Whether a restore has marked the record of the process's heir as seen, and omitted it."""
     lost_power: bool = False
 
     # Durability.

@@ -8,6 +8,7 @@ import pytest
 
 from coterie.gossip.counters.adoptions import Adoptions
 from coterie.sim import Faults
+from coterie.sim.invariants.catalog import Exemption
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import Outcome, run_plan
 from tests.sim import broken_data
@@ -147,3 +148,24 @@ def test_rights_of_a_killed_leaver_wait_for_the_heir_in_its_will(heal_all):
     assert ("n0" in outcome.core) == heal_all
     assert invariants(outcome) == set()
     assert outcome.simulation["n2"].bounded("visitors").rights == (6 if heal_all else 0)
+
+
+def test_operator_reclaims_the_rights_that_a_merge_with_a_restored_copy_has_stranded():
+    """n1 restores a backup of n0 while each is a cluster of its own, and then meets n0."""
+    steps = (
+        Step(0.0, "partition", {"groups": [["n0"], ["n1"], ["n2"]]}),
+        Step(5.0, *change("increment", "n0", type="bounded", amount=10)),
+        Step(7.0, "crash", {"node": "n0"}),
+        Step(8.0, "restart", {"node": "n0"}),
+        Step(26.0, "backup", {"node": "n0", "name": "first"}),
+        Step(27.0, "restore", {"node": "n1", "name": "first"}),
+        # The writes of a second backup are not in the log of n1, so n0 needs a range sync.
+        Step(28.0, "increment", {"node": "n2", "name": "other", "amount": 1}),
+        Step(29.0, "backup", {"node": "n2", "name": "second"}),
+        Step(30.0, "restore", {"node": "n1", "name": "second"}),
+        Step(40.0, *HEAL),
+    )
+    outcome = run_plan(Plan(nodes=3, seconds=80.0, seed=1, settle=60.0, heal_all=True, steps=steps))
+    assert invariants(outcome) == set()
+    assert Exemption.HEIR_RECORD_SKIPPED in outcome.simulation._driver.checkers.report.exemptions
+    assert sum(node.bounded("visitors").rights for node in outcome.simulation.nodes) == 10
