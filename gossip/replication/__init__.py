@@ -69,4 +69,6 @@ Terms:
   to collect.
 * *Confirmation*: a process has confirmed a member's checkpoint once the process has committed those
   updates, and the member has everything that the process had written by then.
+* *Rewind*: a process has been rewound if it has resumed from a snapshot of its memory, and has
+  thereby forgotten some of the dots that it had issued (`rewinds.py`).
 """

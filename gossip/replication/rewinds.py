@@ -3,7 +3,7 @@
 Suppose that a virtual machine is saved after its member has issued dot 10. The member continues to
 dot 50, and the machine is then restored. The member's next write gets dot 11 again. The other
 members ignore that write, because they have seen dot 11, and they acknowledge it for the same
-reason. The process has been *rewound*.
+reason. The process has been rewound.
 
 Only this process issues the dots of its replica. A member that has a later dot than the process
 itself therefore proves a rewind. The process then pulls its forgotten writes, after which its dots
