@@ -25,10 +25,14 @@ class FileSystem(NamedTuple):
 # With lazy initialization, the kernel would fill the log with writes of empty inode tables.
 EXT4_OPTIONS = "-qF -b 4096 -E nodiscard,lazy_itable_init=0,lazy_journal_init=0"
 
+# Linux can fail to mount a file system whose fast commit area was full at the cut. On a small
+# image, 16 calls of fsync fill the default area, so this area has room for 1,024 blocks.
+FAST_COMMIT_OPTIONS = "-O fast_commit -J size=4,fast_commit_size=4096"
+
 FILE_SYSTEMS = {
     "ext4": FileSystem("ext4", 96, EXT4_OPTIONS, "errors=remount-ro"),
     "ext4-writeback": FileSystem("ext4", 96, EXT4_OPTIONS, "data=writeback"),
-    "ext4-fast-commit": FileSystem("ext4", 96, f"{EXT4_OPTIONS} -O fast_commit", "rw"),
+    "ext4-fast-commit": FileSystem("ext4", 96, f"{EXT4_OPTIONS} {FAST_COMMIT_OPTIONS}", "rw"),
     "xfs": FileSystem("xfs", 320, "-qf", "nouuid"),
     "btrfs": FileSystem("btrfs", 256, "-qf", "nodiscard"),
 }
