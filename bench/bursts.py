@@ -70,6 +70,10 @@ class Connection(NamedTuple):
                 break
         return headers
 
+    def close(self) -> None:
+        """Close the connection without waiting for the server."""
+        self.writer.transport.abort()
+
 
 class Clients(AsyncExitStack):
     """The connections to one server. They stay open until the `async with` block ends."""
@@ -81,7 +85,8 @@ class Clients(AsyncExitStack):
 
     async def connect(self) -> Connection:
         connection = Connection(*await asyncio.open_connection(*self.address, ssl=self._tls))
-        self.callback(connection.writer.transport.abort)
+        # The callback also keeps the writer alive, whose finalizer would close the connection.
+        self.callback(connection.close)
         return connection
 
     async def get(self, path: str) -> None:
