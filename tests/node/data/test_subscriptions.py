@@ -5,6 +5,7 @@ import trio
 import trio.testing
 
 from coterie.crdt import CausalContext, HybridClock, LWWMap, ORSet, PNCounter, Store
+from coterie.node.concurrency import client_turns
 from coterie.node.data.subscriptions import (
     NO_ITEM,
     CounterChanged,
@@ -161,6 +162,32 @@ async def test_throttled_readers_let_other_tasks_run():
             steps.append(read - before)
     # This task may observe two scheduler rounds as a single round.
     assert max(steps) <= 2 * 16
+
+
+async def test_throttled_readers_of_a_slow_item_read_one_at_a_time(monkeypatch):
+    """Sixteen reads of a large value in one scheduler round would pause the agent."""
+    read = 0
+    monkeypatch.setattr(client_turns, "perf_counter", lambda: 2 * client_turns.TURN_SECONDS * read)
+    readers = [EventReader() for _ in range(16)]
+
+    async def client(reader):
+        nonlocal read
+        assert await anext(ThrottledReader(reader)) == "event"
+        read += 1
+
+    async with trio.open_nursery() as nursery:
+        for reader in readers:
+            nursery.start_soon(client, reader)
+        await trio.testing.wait_all_tasks_blocked()
+        for reader in readers:
+            reader.notice("event")
+        steps = []
+        while read < len(readers):
+            before = read
+            await trio.lowlevel.checkpoint()
+            steps.append(read - before)
+    # This task may observe two scheduler rounds as a single round.
+    assert max(steps) <= 2
 
 
 def deliver(writer, store, keys):
