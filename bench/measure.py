@@ -36,7 +36,7 @@ JSON_NAMES = {
     "metric": "figure",
     "x_label": "against",
 }
-"""The fields that have another name in the JSON output, which all releases must agree on."""
+"""The fields that have another name in the JSON output, where `--against` reads them from another release."""
 
 
 @dataclass(frozen=True, slots=True)

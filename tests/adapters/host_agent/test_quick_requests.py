@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie import BlockingNode
+from coterie import BlockingNode, Config
 from coterie.adapters import use
 from coterie.adapters.host_agent import commit_queue, files
 from coterie.adapters.host_agent.launch import Launch
@@ -134,7 +134,7 @@ class Site:
         client.sock.settimeout(60)
         with files.socket_address(self._path) as address:
             client.sock.connect(address)
-        client(Launch("fingerprint", None, [], "/", {}, [], b""))
+        client(Launch.of_this_process(Config.local("shop"))._replace(fingerprint="fingerprint"))
         assert client(find("missing")) is None
         self._connections |= self.server.acceptor.connections
         return client
