@@ -167,7 +167,7 @@ class Agents(ExitStack):
             if self.command:
                 process = subprocess.Popen([*self.command, *argv], stderr=log)
             else:
-                process = spawn_agent(log, *argv)
+                process = spawn_agent(log, "--data-dir", ":memory:", *argv)
         agent = Agent(name, process, path)
         self.callback(agent.kill)
         self.running.append(agent)
@@ -218,7 +218,8 @@ class Agents(ExitStack):
 
 def release_command(python: str) -> list[str]:
     """Return the command that starts an agent of the release installed in `python`."""
-    return [python, "-E", "-P", "-m", "coterie", "agent"]
+    # The options of `Agents.spawn` leave only one effect of `--dev`: it needs no data directory.
+    return [python, "-E", "-P", "-m", "coterie", "agent", "--dev", "--profile", "lan"]
 
 
 def member_command(product: str) -> list[str]:

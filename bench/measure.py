@@ -36,7 +36,7 @@ JSON_NAMES = {
     "metric": "figure",
     "x_label": "against",
 }
-"""The fields that have another name in the JSON output, where `--against` reads them from another release."""
+"""The fields that have another name in the JSON output, which `--against` also reads."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ from itertools import product
 from shutil import which
 from socket import SOCK_STREAM
 from tempfile import TemporaryDirectory
+from time import perf_counter
 
 from coterie.bench.against import release_name
 from coterie.bench.agents import Agents, Server, free_port, release_command, wait_for
@@ -50,15 +51,41 @@ def over_http() -> Iterator[Measurement]:
             yield compare_rates(f"HTTP: {operation}{suffix}", "≥ 0.6 times", timers, "consul")
 
 
+def durable_writes() -> Iterator[Measurement]:
+    """Measure the rate of HTTP writes that are confirmed after a flush, in real time."""
+    with ExitStack() as stack:
+        agents = stack.enter_context(Agents())
+        agent = agents.spawn([], "--data-dir", stack.enter_context(TemporaryDirectory()))
+        wait_for(agent.is_ready, "to be ready")
+        requests = {"coterie": (agent.server, "PUT", "/v1/maps/m/key", "1")}
+        if which("etcd"):
+            body = '{"key": "a2V5", "value": "MQ=="}'
+            requests["etcd"] = stack.enter_context(etcd()), "POST", "/v3/kv/put", body
+
+        def seconds(name: str, concurrency: int) -> float:
+            started_at = perf_counter()
+            cpu_per_request(*requests[name], count=REQUESTS, connections=concurrency)
+            # That function first sends one more request on each connection.
+            return (perf_counter() - started_at) / (REQUESTS + concurrency)
+
+        for suffix, concurrency in CONCURRENCY.items():
+            timers = {name: partial(seconds, name, concurrency) for name in requests}
+            yield compare_rates(f"HTTP: durable write{suffix}", "", timers, "etcd", unit="/s")
+
+
 def compare_rates(
-    label: str, target: str, timers: Mapping[str, Callable[[], float]], *products: str
+    label: str,
+    target: str,
+    timers: Mapping[str, Callable[[], float]],
+    *products: str,
+    unit: str = "/CPU s",
 ) -> Measurement:
-    """Interleave `timers`, which return CPU seconds per request, and report requests per second."""
+    """Interleave `timers`, which return seconds per request, and report requests per second."""
     samples: dict[str, list[float]] = {name: [] for name in ("coterie", *products)}
     for _ in range(ROUNDS):
         for name, timer in timers.items():
             samples[name].append(1 / timer())
-    return summarize("peers", label, samples.pop("coterie"), "/CPU s", target, samples)
+    return summarize("peers", label, samples.pop("coterie"), unit, target, samples)
 
 
 def over_grpc(against: str) -> Iterator[Measurement]:

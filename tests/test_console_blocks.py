@@ -39,13 +39,15 @@ NOT_RUN = {
 }
 """The reasons why blocks cannot run here, by page and by a text in the block."""
 
+AGENT = "coterie agent --data-dir :memory:"
+
 SINGLE_SESSION_PAGES = {"agents-and-partitions.md"}
 
 
 def cluster(*names, options=""):
     """Return the commands that start agents with the HTTP ports 7848, 7858 and so on."""
     agents = [
-        f"coterie agent --name {name} --bind 127.0.0.1:{7847 + 10 * index}"
+        f"{AGENT} --name {name} --bind 127.0.0.1:{7847 + 10 * index}"
         f" --http 127.0.0.1:{7848 + 10 * index} --join 127.0.0.1:7847 {options}"
         for index, name in enumerate(names)
     ]
@@ -56,7 +58,6 @@ def script(name):
     return f"echo '#!/bin/sh' > {name} && chmod +x {name}"
 
 
-AGENT = "coterie agent"
 SECRET = "coterie keygen > secret && chmod 600 secret"
 SETTINGS = next(text for where, text in blocks("toml") if "guide/agents.md" in where)
 
@@ -81,15 +82,15 @@ SETUP = {
     "coterie expel db-3": [
         SECRET,
         "ip address add 10.0.0.1 dev lo && ip address add 10.0.0.3 dev lo",
-        "coterie agent --name worker-1 --bind 10.0.0.1 --secret-file secret",
+        f"{AGENT} --name worker-1 --bind 10.0.0.1 --secret-file secret",
         (
-            "coterie agent --name db-3 --bind 10.0.0.3 --secret-file secret"
+            f"{AGENT} --name db-3 --bind 10.0.0.3 --secret-file secret"
             " --http 127.0.0.1:7858 --join 10.0.0.1"
         ),
         "coterie wait --for members=2",
     ],
     "coterie audit verify": [
-        "coterie agent --audit audit.log",
+        f"{AGENT} --audit audit.log",
         "coterie counter increment visits && mv audit.log audit.log.2",
         "coterie counter increment visits && mv audit.log audit.log.1",
         "coterie counter increment visits && gzip audit.log.2",
@@ -100,7 +101,7 @@ SETUP = {
         "kill -KILL $(jobs -p | tail -n 2)",
         "coterie wait --for state:web-3=failed && coterie wait --for state:web-4=failed",
     ],
-    "map update prices": [AGENT, "coterie agent --bind 127.0.0.1:7857 --http 127.0.0.1:7858"],
+    "map update prices": [AGENT, f"{AGENT} --bind 127.0.0.1:7857 --http 127.0.0.1:7858"],
     "/v1/ormaps/carts": [AGENT],
     "examples/scenarios": [f"ln -s {shlex.quote(str(ROOT / 'examples'))} ."],
 }

@@ -17,10 +17,12 @@ MAX_GOALS = 64
 class ClusterData:
     """Whether this member was once ready, or has all the data of a member that was."""
 
-    def __init__(self, store: Store, persistence: Persistence, *, bootstrap: bool) -> None:
+    def __init__(self, store: Store, persistence: Persistence, *, bootstrap: bool | None) -> None:
         self._store = store
         self._persistence = persistence
         self.bootstrap = bootstrap
+        """The setting. With None, `search.py` decides from the hosts that answer."""
+        self.may_found = bootstrap is not False
         self._is_complete = persistence.was_ready
         self._has_handoff = False
         """Whether a leaver has handed off such data. The leaver may have been starting, with an old
@@ -60,6 +62,6 @@ class ClusterData:
 
     def wait_reason(self) -> str | None:
         """Return why this member must not become ready, or None if it may."""
-        if self.bootstrap or self.has_data():
+        if self.may_found or self.has_data():
             return None
         return "`bootstrap` is false, so it needs the data of a ready member"

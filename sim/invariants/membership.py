@@ -82,7 +82,8 @@ class Observer:
     is_waiting: bool = True
     """Whether the process is still waiting for its seeds, and therefore not ready."""
     listed_addresses: set[Address] = field(default_factory=set)
-    """The addresses of the members that the process has listed while it was waiting."""
+    """The addresses of the members that the process has listed before it caught up."""
+    has_caught_up: bool = False
 
 
 class MembersChecker:
@@ -97,6 +98,8 @@ class MembersChecker:
         self._observers: dict[ProcessId, Observer] = {}
         self._done_waiting: set[str] = set()
         """The host and member names of the processes that have stopped waiting for their seeds."""
+        self._established: set[Address] = set()
+        """The addresses at which a process has caught up, and so has had its cluster's data."""
 
     def on_exit(self, host: Host, now: int) -> None:
         """Mark a member as down, unless a second process is running under its name."""
@@ -120,11 +123,15 @@ class MembersChecker:
         if was_paused:
             self._restart_detection(observer)
         observer.last_step = clock
-        if observer.is_waiting:
+        if not observer.has_caught_up:
             observer.listed_addresses.update(membership.addresses())
-            if peer.readiness.ready or not peer.components.readiness_check._seed_wait.is_waiting:
-                observer.is_waiting = False
-                self._check_stopped_waiting(host, peer, observer, now)
+            if peer.has_caught_up:
+                observer.has_caught_up = True
+                self._check_founding(host, peer, observer, now)
+        seed_wait = peer.components.readiness_check._seed_wait
+        if observer.is_waiting and (peer.readiness.ready or not seed_wait.is_waiting):
+            observer.is_waiting = False
+            self._check_stopped_waiting(host, peer, observer, now)
         observer.max_health_factor = max(observer.max_health_factor, membership.health.factor)
 
     def is_full_check_due(self, host: Host, now: int) -> bool:
@@ -186,6 +193,22 @@ class MembersChecker:
                     detail = f"stopped waiting for {address} after only {waited / SECOND:.3f} s"
                     self._report(Rule.WAITS_FOR_SEEDS, host.name, now, detail)
         self._done_waiting |= {host.name, host.member}
+
+    def _check_founding(self, host: Host, peer: Peer, observer: Observer, now: int) -> None:
+        """Check that a process which has founded a cluster has heard from most of its seeds."""
+        own = {peer.address, host.address}
+        has_met_cluster = not self._established.isdisjoint(observer.listed_addresses - own)
+        self._established |= own
+        components = peer.components
+        if host.bootstrap or components.persistence.was_ready or has_met_cluster:
+            return
+        seeds = components.reconnect.addresses
+        answered = observer.listed_addresses | components.closed_ports.addresses | own
+        configured = set(filter(seeds.is_configured, seeds.names))
+        silent = {address.host for address in configured - answered - seeds.responders.keys()}
+        if 2 * len(silent) >= len({address.host for address in (peer.address, *configured)}):
+            detail = f"founded a cluster without an answer from {', '.join(sorted(silent))}"
+            self._report(Rule.WAITS_FOR_SEEDS, host.name, now, detail)
 
     def _restart_detection(self, observer: Observer) -> None:
         """Restart the crash detection deadlines of a process that was paused or slow."""

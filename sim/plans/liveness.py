@@ -66,6 +66,8 @@ def settle(sim: Simulation, seconds: float, *, heal_all: bool = False) -> list[s
     if problem is not None and is_waiting_for_lost_data(sim, core):
         seconds += SOURCE_TIMEOUT_NS / SECOND
         problem = wait_for_convergence(sim, core, SOURCE_TIMEOUT_NS / SECOND)
+    if problem is not None and found_cut_off_cluster(sim, core):
+        problem = wait_for_convergence(sim, core, seconds)
     if problem is not None and (extra := max_wait_for_lost_shards(sim, core)):
         seconds += extra
         problem = wait_for_convergence(sim, core, extra)
@@ -91,6 +93,23 @@ def settle(sim: Simulation, seconds: float, *, heal_all: bool = False) -> list[s
     sim._driver.checkers.oracle.check_converged(hosts, sim._driver.queue.now)
     check_rights(sim, hosts)
     return core
+
+
+def found_cut_off_cluster(sim: Simulation, core: Collection[str]) -> bool:
+    """Set `bootstrap` on one node, if the core has no data and waits for the nodes outside of it.
+
+    Return whether that was the case.
+    """
+    components = [peer.components for peer in _peers(sim, core).values()]
+    if len(core) == len(sim.nodes) or any(each.cluster_data.has_data() for each in components):
+        return False
+    for name, peer in _peers(sim, core).items():
+        if peer.components.readiness_check.search.awaits_silence:
+            # A restart would lose the writes of a node without a disk.
+            sim._hosts[name].bootstrap = True
+            peer.components.cluster_data.bootstrap = True
+            return True
+    return False
 
 
 def restart_misconfigured(sim: Simulation, core: Collection[str]) -> bool:

@@ -101,6 +101,7 @@ class Member:
         bound = advertised.replace("127.0.0.1", AGENT_HOST)
         # With the local profile, a short pause of the host would raise an incarnation.
         options = ["--name", self.name, "--profile", "lan", "--bind", bound]
+        options += ["--data-dir", ":memory:"]
         options += ["--advertise", advertised, "--http", "127.0.0.1:0"]
         options += ["--secret-file", str(self.directory / "secret")]
         options += ["--join", *map(self.relay.address, join)] if join else []

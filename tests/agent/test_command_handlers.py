@@ -34,6 +34,7 @@ class Agent:
     def __init__(self, directory, name, *options, wrapper=(), **extra_env):
         self.directory = directory
         command = [sys.executable, "-P", "-m", "coterie.cli.child_agent", "--profile", "local"]
+        command += ["--data-dir", ":memory:"]
         command += ["--bind", "127.0.0.1:0", "--http", "127.0.0.1:0", "--name", name, *options]
         environment = {k: v for k, v in os.environ.items() if not k.startswith("COTERIE_")}
         with (directory / "log").open("wb") as log:

@@ -177,7 +177,7 @@ def test_node_starts_before_http_server_is_imported():
 
 def test_automatically_named_agents_log_their_final_names() -> None:
     command = [sys.executable, "-P", "-m", "coterie", "agent", "--profile", "local"]
-    command += ["--bind", "127.0.0.1:0", "--http", "127.0.0.1:0"]
+    command += ["--bind", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data-dir", ":memory:"]
     environment = {k: v for k, v in os.environ.items() if not k.startswith("COTERIE_")}
     names, join = list[str](), list[str]()
     with ExitStack() as stack:

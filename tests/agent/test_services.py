@@ -27,7 +27,7 @@ class Agent:
 
     def configure(self, join: list[str], services: str) -> None:
         more = f'data_dir = "{self.file}.data"\nhide_services_after = 0\n'
-        data = more if self.name == "c" else ""
+        data = more if self.name == "c" else 'data_dir = ":memory:"\n'
         settings = f'name = "{self.name}"\nbind = "127.0.0.1:0"\nprofile = "local"\njoin = {join}\n'
         self.file.write_text(settings + data + services)
 

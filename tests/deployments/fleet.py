@@ -79,7 +79,7 @@ class Fleet(ABC):
         self.processes: list[Process] = []
         """All processes that were ever spawned."""
         self.may_bootstrap = True
-        """The setting `bootstrap` of the processes that are spawned from now on."""
+        """Whether the processes that are spawned from now on have the default of `bootstrap`."""
         self.join_overrides: dict[int, int] = {}
         """For some hosts, the only host to join, in place of the seeds of the setup."""
 

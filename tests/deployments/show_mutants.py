@@ -142,7 +142,7 @@ SCENARIO_MUTANTS = {
             "gossip.lifecycle.search:Search.on_report", "self.reports[name] = state", "pass"
         ),
         "bootstrap-is-ignored": Bug(
-            "gossip.lifecycle.cluster_data:ClusterData.wait_reason", "self.bootstrap or", "True or"
+            "gossip.lifecycle.cluster_data:ClusterData.wait_reason", "self.may_found or", "True or"
         ),
         "last-copy-does-not-wait": Bug(
             "gossip.lifecycle.last_copy:LastCopy.awaits_silent_address",

@@ -108,7 +108,7 @@ class SimulatedFleet(Fleet):
             tags=setup.tags_of(host),
             expected=setup.expected,
             observer=observer,
-            bootstrap=self.may_bootstrap,
+            bootstrap=None if self.may_bootstrap else False,
         )
         if setup.is_small and setup.lowers_horizon:
             config = replace(config, horizon_events=HORIZON_EVENTS)

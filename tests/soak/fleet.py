@@ -108,7 +108,9 @@ class RealFleet(Fleet):
         if not observer:
             self._publish_hosts({*self.hosts(), host})
         config = replace(
-            self._config(name, host, worker, disk), observer=observer, bootstrap=self.may_bootstrap
+            self._config(name, host, worker, disk),
+            observer=observer,
+            bootstrap=None if self.may_bootstrap else False,
         )
         log = self._directory / f"{len(self.processes):02}-{name}.log"
         pipe, other_end = FORK_SERVER.Pipe()

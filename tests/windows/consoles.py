@@ -64,6 +64,6 @@ def read_until(process, pattern):
 @contextmanager
 def running_agent(*options):
     addresses = ("--bind", "127.0.0.1:0", "--http", "127.0.0.1:0")
-    with running(*COTERIE, "agent", *addresses, *options) as process:
+    with running(*COTERIE, "agent", "--data-dir", ":memory:", *addresses, *options) as process:
         ready = read_until(process, r"ready: name=\S+ gossip=(\S+) http=(\S+)")
         yield Agent(process, ready[1], ready[2])

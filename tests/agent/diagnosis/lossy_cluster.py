@@ -19,7 +19,7 @@ def lossy_cluster(*names):
 
     def spawn_without_disk(log, *options):
         at = options.index("--data-dir")
-        return spawn_agent(log, "--copies", "1", *options[:at], *options[at + 2 :])
+        return spawn_agent(log, "--copies", "1", *options[: at + 1], ":memory:", *options[at + 2 :])
 
     cluster = Cluster(names)
     try:

@@ -1,10 +1,12 @@
 """Runs an agent inside the test process."""
 
 from contextlib import asynccontextmanager
+from functools import partial
 
 import trio
 
 from coterie.agent.daemon import serve
+from coterie.agent.discovery_listeners import open_discovery_listeners
 from coterie.agent.process.listeners import open_listeners
 from coterie.node import Config
 from tests.agent.http.calling import http_request
@@ -14,9 +16,9 @@ from tests.agent.http.calling import http_request
 async def served(**settings):
     """Run an agent with `settings`, and yield its HTTP address without the scheme."""
     config = Config(name="agent", **{"bind": "127.0.0.1:0", "http": "127.0.0.1:0"} | settings)
-    with open_listeners(config) as listeners:
+    with open_listeners(config) as listeners, open_discovery_listeners(config) as discovery:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(serve, config, listeners)
+            nursery.start_soon(partial(serve, config, listeners, discovery=discovery))
             yield listeners.url("").removeprefix("://")
             nursery.cancel_scope.cancel()
 

@@ -49,7 +49,10 @@ def reload(tmp_path: Path) -> Iterator[Callable[[str, str], Client]]:
     command = [sys.executable, "-P", "-m", "coterie", "agent", "--http", "127.0.0.1:0"]
     with log.open("wb") as stderr:
         agent = subprocess.Popen(
-            [*command, "--config", str(file)], cwd=tmp_path, stderr=stderr, start_new_session=True
+            [*command, "--config", str(file), "--data-dir", ":memory:"],
+            cwd=tmp_path,
+            stderr=stderr,
+            start_new_session=True,
         )
     until(lambda: "/readyz is 200" in log.read_text())
     client = Client(log.read_text().partition("http=")[2].split()[0], timeout=30)

@@ -25,7 +25,27 @@ def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "secret").chmod(0o600)
     file = tmp_path / "agent.toml"
     file.write_text('bind = "127.0.0.1:0"\nprofile = "wan"\nsecret_file = "secret"\n')
+    monkeypatch.setenv("COTERIE_DATA_DIR", ":memory:")
     return file
+
+
+@pytest.mark.parametrize("command", [["agent"], ["config", "check"]])
+def test_agent_refuses_to_guess_its_storage(command, tmp_path, monkeypatch, capsys):
+    monkeypatch.delenv("COTERIE_DATA_DIR")
+    before = sorted(tmp_path.iterdir())
+    assert main(command) == 2
+    assert "--data-dir DIR, or --data-dir :memory:" in capsys.readouterr().err
+    assert sorted(tmp_path.iterdir()) == before
+
+
+@pytest.mark.parametrize(
+    "choice", ["--data-dir :memory:", "--data-dir data", "--dev", "--observer", "--config m.toml"]
+)
+def test_each_choice_of_storage_is_enough(choice, tmp_path, monkeypatch):
+    monkeypatch.delenv("COTERIE_DATA_DIR")
+    (tmp_path / "m.toml").write_text('data_dir = ":memory:"')
+    assert main(["config", "check", *choice.split()]) == 0
+    assert Config.load("m.toml").data_dir is None
 
 
 def test_show_prints_each_setting_with_its_source(

@@ -107,7 +107,7 @@ def test_trust_is_refused_at_other_addresses_of_an_application(
 def test_trust_is_refused_on_the_socket_of_an_agent(application, capsys, foreign_backup, tmp_path):
     address = f"unix:{tmp_path}/api"
     command = [sys.executable, "-m", "coterie", "agent", "--application", application]
-    with subprocess.Popen([*command, "--http", address]) as agent:
+    with subprocess.Popen([*command, "--http", address, "--data-dir", ":memory:"]) as agent:
         try:
             until(lambda: run("info", "--agent", address) == 0)
             error = run_failing(capsys, 1, "restore", foreign_backup, "--trust", "--agent", address)

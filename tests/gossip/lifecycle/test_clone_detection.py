@@ -117,7 +117,7 @@ def test_one_process_keeps_the_key_if_both_rename_themselves(original_returns_fi
     net.cluster(2)
     join = [address_of("n0")]
     net.cut(["n0", "n1", "original", "clone"], ["rival"])
-    net.peer("rival", machine="web", join=join)
+    net.peer("rival", machine="web", join=join, bootstrap=True)
     net.run(1)
     original = net.peer("original", machine="web", recovered={}, join=join)
     seats(original).increment(10)

@@ -39,7 +39,7 @@ def test_joiner_is_not_ready_while_its_name_conflicts_with_the_seed() -> None:
     net = VirtualNetwork()
     first = net.peer("n0")
     net.run(1)
-    second = net.peer("n0", address=address_of("xx"), join=[first.address])
+    second = net.peer("n0", address=address_of("xx"), join=[first.address], bootstrap=True)
     net.run(60)
     assert first.readiness.ready
     assert second.readiness == Readiness(False, f"{first.address} has this member's name")

@@ -206,6 +206,7 @@ async def test_two_applications_form_separate_clusters(application):
 
 async def test_agent_joins_by_application_name(agent_packages, application):
     command = [sys.executable, "-m", "coterie", "agent", "--http", "127.0.0.1:0"]
+    command += ["--data-dir", ":memory:"]
     async with Node(Config.local(application)) as node:
         with subprocess.Popen([*command, "--application", application]) as agent:  # noqa: ASYNC220
             await eventually(lambda: trio_nodes.states(node) == ["alive"] * 2)
