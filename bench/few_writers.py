@@ -55,8 +55,17 @@ COPY_MESSAGE_BYTES = 2**20
 SERVICE = ServiceRecord("web", 80, "", [], {}, 1, None, [], {})
 
 
+def has_count(host: Host, count: int) -> bool:
+    """Return whether the member on `host` lists `count` running members, and no suspect."""
+    membership = host.peer.components.membership
+    return len(membership) == count and not membership.suspicions
+
+
 class Fleet(Network):
     """A network whose first hosts take turns to write."""
+
+    median_known_at: int | None = None
+    """When half of the members knew of the current event, if the event measures that."""
 
     def __init__(self, size: int, seed: int = 1) -> None:
         super().__init__(size, seed)
@@ -115,12 +124,8 @@ class Fleet(Network):
 
     def wait_for_members(self, hosts: Sequence[Host]) -> None:
         """Wait until each of `hosts` lists as many running members as there are `hosts`."""
-
-        def has_count(host: Host) -> bool:
-            membership = host.peer.components.membership
-            return len(membership) == len(hosts) and not membership.suspicions
-
-        self.wait_for(hosts, has_count, f"list {len(hosts)} members and no suspect")
+        goal = f"list {len(hosts)} members and no suspect"
+        self.wait_for(hosts, lambda host: has_count(host, len(hosts)), goal)
 
     def wait_for_values(self) -> None:
         """Wait until all running members have the values written so far, or later values."""
@@ -237,11 +242,16 @@ def measure_event(
     fleet.false_failures = 0
     fleet.timed_host = subject
     fleet.timed_cpu_seconds = 0.0
+    fleet.median_known_at = None
     began = fleet.now
     cpu_before = time.process_time()
     if event is not None:
         event()
         add_row("time until known", (fleet.now - began) / SECOND, "s")
+    if fleet.median_known_at is not None:
+        add_row(
+            "time until known to the median member", (fleet.median_known_at - began) / SECOND, "s"
+        )
     fleet.run(aftermath)
     add_row("CPU per member", 1e3 * (time.process_time() - cpu_before) / size, "ms")
     add_row("traffic per member", sum(host.bytes_sent for host in fleet.hosts) / size, "B")
@@ -325,8 +335,17 @@ def partition(fleet: Fleet) -> None:
     """Split the cluster into halves, with writers on both sides."""
     for index, host in enumerate(fleet.hosts):
         host.side = index % 2
-    fleet.wait_for_members(fleet.hosts[0::2])
-    fleet.wait_for_members(fleet.hosts[1::2])
+    sides = fleet.hosts[0::2], fleet.hosts[1::2]
+    sizes = {host.name: len(side) for side in sides for host in side}
+
+    def is_known_to_half(_: Host) -> bool:
+        informed = (has_count(host, sizes[host.name]) for host in fleet.hosts)
+        return 2 * sum(informed) >= len(fleet.hosts)
+
+    fleet.wait_for(fleet.hosts[:1], is_known_to_half, "know of the split, like half of the members")
+    fleet.median_known_at = fleet.now
+    for side in sides:
+        fleet.wait_for_members(side)
 
 
 def heal(fleet: Fleet) -> None:

@@ -45,6 +45,7 @@ AGENT_LABELS = {
 
 AGREEMENT_LABELS = {
     "converged": Label("live members agree on data and membership"),
+    "unsent_writes": Label("writes that no other member has"),
     "digest": Label("hash of unsharded data without a TTL"),
 }
 

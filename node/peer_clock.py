@@ -19,4 +19,8 @@ def clock() -> int:
 
 def to_trio_deadline(deadline_ns: int | None) -> float:
     """Convert a deadline of the peer to seconds on trio's clock."""
-    return math.inf if deadline_ns is None else deadline_ns / NS
+    if deadline_ns is None:
+        return math.inf
+    seconds = deadline_ns / NS
+    # After 48 virtual days, a float no longer has a value for every nanosecond.
+    return seconds if round(seconds * NS) >= deadline_ns else math.nextafter(seconds, math.inf)

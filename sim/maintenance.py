@@ -57,6 +57,7 @@ def purge(node: Handle, name: str) -> bool:
     erasure = node._driver.operator.erasures.get(name)
     if erasure is None or erasure.barrier_dot not in store.stable:
         return False
+    node._driver.checkers.exemptions.has_erased = True
     checker = node._driver.checkers.data.lanes
     checker.is_purging = True
     try:

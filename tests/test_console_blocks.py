@@ -167,7 +167,7 @@ class Shell:
         """Run `command`, and check its exit status, and its output if any is `shown`."""
         for old, new in REPLACEMENTS.items():
             command = command.replace(old, new)
-        if command.startswith(AGENT):
+        if command.startswith("coterie agent"):
             self._start_agent(command)
             return
         # A replay with a canary shows how a failure looks.

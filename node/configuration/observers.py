@@ -26,7 +26,7 @@ def effective_config(config: Config) -> Config:
     if isinstance(name, HostName) and NAME_SUFFIX not in name:
         host = name.encode()[: MAX_NAME_BYTES - len(NAME_SUFFIX)].decode(errors="ignore")
         name = HostName(host + NAME_SUFFIX)
-    return replace(config, name=name, data_dir=None, disk_key=None)
+    return replace(config, name=name, data_dir=None, disk_key=None, keep_rights=False)
 
 
 class LostWritesError(NodeError):

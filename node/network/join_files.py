@@ -97,6 +97,10 @@ class JoinFile:
         self._errors = errors
         return [address for addresses in self._addresses.values() for address in addresses]
 
+    def unresolved_names(self) -> set[str]:
+        """Return the hosts in the file that have never resolved."""
+        return {host for (host, _), addresses in self._addresses.items() if not addresses}
+
 
 def read_seed_file(file: str) -> list[Endpoint]:
     """Parse a seed file into endpoints. Raises `OSError` if the file is unusable.

@@ -19,8 +19,8 @@ import trio
 
 from coterie.gossip import Address
 from coterie.node.network.error_queue import IcmpError
+from coterie.node.peer_clock import to_trio_deadline
 from coterie.sim.app.runner import now
-from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.network import ICMP_QUOTED_BYTES, Faults, Network
 from coterie.sim.environment.trace import NO_INDEX, Kind, Trace
 from coterie.sim.errors import SimError
@@ -120,8 +120,9 @@ class Wire:
         """Deliver datagrams until the task is cancelled."""
         while True:
             self._wakeup = trio.Event()
-            self._waiting_until = self._in_flight[0].due if self._in_flight else math.inf
-            with trio.move_on_at(self._waiting_until / SECOND):
+            due = self._in_flight[0].due if self._in_flight else None
+            self._waiting_until = math.inf if due is None else due
+            with trio.move_on_at(to_trio_deadline(due)):
                 await self._wakeup.wait()
             at = now()
             while self._in_flight and self._in_flight[0].due <= at:

@@ -107,6 +107,8 @@ FORCE_LEAVE_PROBABILITY = 0.3
 RARE_OPERATIONS_PROBABILITY = 0.4
 """Probability that a plan with faults has rare operations and smaller tables."""
 
+KEPT_RIGHTS_PROBABILITY = 0.15
+
 CHUNKED_WRITES_PROBABILITY = 0.08
 """Probability that a plan writes values that need many datagrams."""
 
@@ -174,6 +176,12 @@ def generate_plan(seed: int) -> Plan:
 
     timing_overrides = timing(stream_for("timing"), conservative=not enabled)
     timing_overrides |= horizon(stream_for("horizon"))
+    absences = stream_for("absences")
+    if "horizon" in timing_overrides and absences.random() < 2 / 3:
+        steps += [Step(0.0, "configure", {"node": name, "keeps_deletes": True}) for name in names]
+    if absences.random() < KEPT_RIGHTS_PROBABILITY:
+        keepers = absences.sample(names, absences.randint(1, len(names)))
+        steps += [Step(0.0, "configure", {"node": name, "keep_rights": True}) for name in keepers]
     if has_shards:
         timing_overrides |= migration_delay(stream_for("moving shards"))
     return Plan(

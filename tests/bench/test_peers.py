@@ -34,6 +34,12 @@ def test_product_without_samples_counts_as_not_installed():
     assert missing.value is None
 
 
+def test_durable_writes_are_measured_for_one_and_many_connections(small):
+    rows = list(peers_requests.durable_writes())
+    assert len(rows) == len(peers_requests.CONCURRENCY)
+    assert all(row.value > 0 for row in rows)
+
+
 def test_request_rates_are_measured_for_http_and_grpc(small):
     measurements = [*peers_requests.over_http(), *peers_requests.over_grpc(sys.executable)]
     assert [measurement.label for measurement in measurements] == [

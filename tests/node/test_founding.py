@@ -3,7 +3,9 @@
 import pytest
 import trio
 
-from coterie.node import internal_api
+from coterie.node import NodeError, internal_api
+from coterie.node.network import srv_records
+from coterie.node.network.seeds import Seeds
 from coterie.sim import Faults
 from coterie.sim.app import SimulatedCluster
 from tests.node.simulated import keep_first, logged, ready, simulated
@@ -23,6 +25,7 @@ async def start(cluster, name, **settings):
         (["10.0.0.2"], True),
         (["10.0.0.2", DEAD[0]], True),
         ([DEAD[0]], False),
+        (["127.0.1.1", DEAD[0]], False),
         (["10.0.0.1", "10.0.0.2", *DEAD[:2]], False),
         (["unknown.invalid"], False),
     ],
@@ -107,3 +110,25 @@ async def test_wait_for_a_seed_that_fell_silent_outlasts_its_claim():
         membership._reap(membership.get("n0"))
         await trio.sleep(60)
         assert not node.readiness
+
+
+@simulated
+async def test_member_that_is_cut_off_reports_no_session_as_absent():
+    async with SimulatedCluster(2) as cluster:
+        await keep_first(cluster, 0)
+        node = await start(cluster, "n0", join=DEAD)
+        await trio.sleep(60)
+        with pytest.raises(NodeError, match="may be at"):
+            internal_api.require_initial_data(node)
+        assert node.map("m").setdefault("limit", 10) == 10
+
+
+@pytest.mark.parametrize("kind", ["file", "srv"])
+async def test_unresolved_name_in_a_list_counts_as_a_silent_host(kind, tmp_path, monkeypatch):
+    hosts = ["10.0.0.1", "unknown..invalid"]
+    (tmp_path / "seeds").write_text("\n".join(hosts))
+    monkeypatch.setattr(srv_records, "query_srv", lambda _: [(host, 7847) for host in hosts])
+    seed = (tmp_path / "seeds").as_uri() if kind == "file" else "dns+srv://example.invalid"
+    seeds = Seeds([seed], lambda _: True)
+    await seeds.look_up()
+    assert seeds.unresolved_names() == {hosts[1]}

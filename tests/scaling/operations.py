@@ -130,6 +130,7 @@ OPERATIONS = {
     "reachability": lambda node, _: node.reachability(),
     "rtt": lambda node, _: node.rtt("n0", "n1"),
     "why": lambda node, _: node.why("n1"),
+    "unsent_writes": lambda node, _: node.unsent_writes(),
     "statistics": lambda node, _: node.statistics(),
     "keys": lambda node, _: node.keys.list(),
     "join": lambda node, _: node.join([str(node.members()[1].address)]),

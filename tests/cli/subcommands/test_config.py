@@ -29,7 +29,7 @@ def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return file
 
 
-@pytest.mark.parametrize("command", [["agent"], ["config", "check"]])
+@pytest.mark.parametrize("command", [["agent"], ["config", "check"], ["agent", "--data-dir", ""]])
 def test_agent_refuses_to_guess_its_storage(command, tmp_path, monkeypatch, capsys):
     monkeypatch.delenv("COTERIE_DATA_DIR")
     before = sorted(tmp_path.iterdir())
@@ -85,7 +85,7 @@ SAMPLE_VALUES = {
     ),
     **dict.fromkeys(("tags", "on_query", "on_event"), "load=uptime"),
     **dict.fromkeys(("secret", "disk_key"), "secret"),
-    **dict.fromkeys(("traces", "fault_injection", "observer"), "true"),
+    **dict.fromkeys(("traces", "fault_injection", "observer", "keep_rights"), "true"),
     "log_format": "json",
     "profile": "wan",
     "ports": "21000-21015",
@@ -99,6 +99,8 @@ def assert_setting_changes(
     """Assert that `config show` reports a non-default value of `name` that comes from `source`."""
     if name in ("http_key", "http_client_ca"):
         flags = [*flags, "--http-cert", "sample"]
+    if name == "keep_rights":
+        flags = [*flags, "--data-dir", "sample"]
     if name == "ports":
         flags = [*flags, "--application", "sample"]
     assert main(["config", "show", "-o", "json", *flags]) == 0

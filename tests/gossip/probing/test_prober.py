@@ -223,3 +223,9 @@ def test_direct_ack_clears_the_report_of_a_failed_probe() -> None:
         harness.run_to_first_probe()
         harness.ack(*harness.probes[-1])
     assert harness.prober.failed_probes() == {}
+
+
+def test_end_of_an_unknown_successor_makes_a_member_probe_the_listed_process():
+    harness = ProberHarness("a", "b")
+    harness.membership.apply(claim("a", epoch=WALL + 5, holder="heir", state=State.LEFT), 0)
+    assert [target for _, target in harness.probes] == ["a"]

@@ -106,4 +106,7 @@ def test_garbage_ends_the_wait_with_a_warning(update):
         assert number > LIMIT - 5 or not ended_waits(net, "n0")
     net.run(30)
     assert ended_waits(net, "n0") == ended_waits(net, "n1") == ["n2"]
-    assert not [key for key in (*a.store.entries, *a.store.removals) if b"jobs" in key]
+    # Only the latest tombstones stay, for a late return.
+    stored = {key for key in (*a.store.entries, *a.store.removals) if b"jobs" in key}
+    assert stored <= a.store.collector.kept.keys()
+    assert len(stored) == (3 if update is delete else 0)

@@ -1,0 +1,43 @@
+"""A shop terminal that sells whether or not it can reach the other terminals.
+
+Run its tests with: pytest examples/shop
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, date, datetime
+from typing import Any
+from uuid import uuid4
+
+from coterie.node import Node
+
+
+class Terminal:
+    """Prices, stock and a log of sales, on a node with `data_dir` and `keep_rights`."""
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        self.prices = node.map("prices")
+        self.sales = node.map("sales")
+
+    def receive(self, product: str, count: int) -> None:
+        """Add a delivery to the stock. Only this terminal can sell it."""
+        self.node.bounded(f"stock/{product}").increment(count)
+
+    async def sell(self, product: str, at: datetime) -> None:
+        """Sell one item, and return once the sale is on this terminal's disk.
+
+        Raises:
+            KeyError: The product has no price.
+            InsufficientRights: This terminal has none in stock.
+        """
+        sale = {"product": product, "price": self.prices[product], "terminal": self.node.name}
+        with self.node.batch():
+            self.node.bounded(f"stock/{product}").decrement()
+            # The time orders the log, and the suffix keeps simultaneous sales apart.
+            self.sales[f"{at.astimezone(UTC):%Y-%m-%d %H:%M:%S.%f} {uuid4()}"] = sale
+        await self.node.sync(acks=1, timeout=10)
+
+    def sales_on(self, day: date) -> list[Any]:
+        """Return the known sales of all terminals on a day in UTC, oldest first."""
+        return [sale for _, sale in self.sales.prefix(day.isoformat())]
