@@ -107,9 +107,9 @@ def test_agent_with_wrong_secret_cannot_join_or_write(three: list[Agent], launch
         assert states(agent) == {"a": "alive", "b": "alive", "c": "alive"}
         assert digest(agent) == before
     assert states(outsider) == {"stranger": "alive"}
-    assert outsider.client.get("v1", "sets", "online")["value"] == ["mallory"]
-    with pytest.raises(AgentProblemError, match="cannot read what this member sends"):
-        outsider.client.get("readyz")
+    for path in (["v1", "sets", "online"], ["readyz"]):
+        with pytest.raises(AgentProblemError, match="cannot read what this member sends"):
+            outsider.client.get(*path)
 
 
 def test_invalid_datagrams_are_counted_and_ignored(three: list[Agent]) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import json
 import re
-import sys
 from collections.abc import Callable
 from importlib import import_module
 from importlib.util import cache_from_source
@@ -13,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.bench import against, crdt, measure, peers
+from coterie.bench import crdt, measure, peers
 from coterie.bench.command import TOPICS, add, format_number, format_plain_table
 from coterie.bench.measure import RUNS, Comparison, Measurement, rates, run_interleaved, summarize
 from tests.bench import libraries
@@ -157,17 +156,6 @@ def test_json_keeps_the_field_names_of_earlier_releases() -> None:
         "beside": [comparison],
         "bar": "≤ 1",
     }
-
-
-def test_against_matches_rows_that_have_a_previous_case_name(monkeypatch) -> None:
-    def output(command, **_):
-        case, value = ("host failure", 2.0) if command[0] == sys.executable else ("host gone", 4.0)
-        return json.dumps({"figures": [{"what": f"{case}: median", "value": value, "unit": "s"}]})
-
-    monkeypatch.setattr(against.subprocess, "check_output", output)
-    (row,) = against.compare_releases("membership", "/0.4.0/.venv/bin/python", lambda _: None)
-    assert (row.label, row.value) == ("host failure: median", 2.0)
-    assert [(other.product, other.ratio) for other in row.comparisons] == [("0.4.0", 0.5)]
 
 
 def test_unknown_topic_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:

@@ -62,7 +62,7 @@ def test_missing_grpc_package_skips_only_the_grpc_case(package, monkeypatch):
     # An earlier test may have imported the modules that need protobuf.
     for module in "values", "descriptors":
         monkeypatch.delitem(sys.modules, f"coterie.agent.grpc.{module}", raising=False)
-    earlier = ["large_data_set", "watchers", "notification_latency", "over_http"]
+    earlier = ["large_data_set", "watchers", "notification_latency", "over_http", "durable_writes"]
     later = ["process_lifetime", "crdt_speed", "startup", "idle"]
     cluster_cases = ["concurrent_start", "faults"]
     for module, names in (peers, earlier + later), (peers_clusters, cluster_cases):

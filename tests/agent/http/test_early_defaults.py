@@ -1,4 +1,4 @@
-"""Conditional writes to an agent that still seeks its cluster."""
+"""Conditional writes to an agent that has not met the other members yet."""
 
 import json
 from types import SimpleNamespace
@@ -44,7 +44,7 @@ async def test_conditional_write_loses_only_against_a_live_value(seed, is_idempo
     seed.map("whole")["salt"] = "real"
     seed.register("owner").set("real")
     seed.ormap("nested").register("owner").set("real")
-    async with served(min_members=2) as agent:
+    async with served() as agent:
         del seed.map("site")["job"]
         writes = [
             ("PUT", "maps/site/salt", "default"),
@@ -68,7 +68,7 @@ async def test_conditional_write_loses_only_against_a_live_value(seed, is_idempo
 
 async def test_unconditional_write_is_no_default(seed):
     seed.map("site").update(salt="old", theme="old")
-    async with served(min_members=2) as agent:
+    async with served() as agent:
         await call(agent, "PUT", "maps/site/salt", "default", IF_MISSING)
         await call(agent, "PUT", "maps/site/theme", "new")
         await meet(agent, seed)
@@ -80,7 +80,7 @@ async def test_conditional_write_to_another_type_merges_with_the_value_of_the_cl
     seed.counter("stock").increment(100)
     seed.set("admins").add("ann")
     seed.mvregister("owner").set("real")
-    async with served(min_members=2) as agent:
+    async with served() as agent:
         await call(agent, "POST", "counters/stock", {"increment": 100}, IF_MISSING)
         await call(agent, "PUT", "sets/admins/bob", None, IF_MISSING)
         await call(agent, "PUT", "mvregisters/owner", "default", IF_MISSING)

@@ -125,7 +125,7 @@ def test_unsupported_values_exit_with_2(agent: Agent, capsys: Output) -> None:
     run_failing(capsys, 2, "map", "put", "config", "big", "[1e400]")
     run_failing(capsys, 2, "map", "put", "config", "big", '"\\ud800"')
     run_failing(capsys, 2, "counter", "increment", "huge", str(2**63))
-    run_failing(capsys, 2, "counter", "increment", "huge", "--acks", "0")
+    run_failing(capsys, 2, "counter", "increment", "huge", "--acks", "-1")
     assert run_ok(capsys, "counter", "get", "huge") == "0\n"
 
 

@@ -54,7 +54,8 @@ def test_doctor_reports_findings_of_running_agent(agent: Agent, capsys: Output) 
 
 
 def test_doctor_lists_well_known_ports(capsys: Output, monkeypatch: pytest.MonkeyPatch) -> None:
-    content = {"agent": "here", "findings": [], "measured": {"common_ports": [7847, 27493]}}
+    measured = {"common_ports": [7847, 27493]}
+    content = {"agent": "here", "findings": [], "notes": [], "measured": measured}
     monkeypatch.setattr(diagnosis, "_diagnose", lambda _: content)
     code, lines = run_lines(capsys, "doctor")
     assert code == 0

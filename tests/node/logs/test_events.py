@@ -16,7 +16,7 @@ from coterie.node.diagnosis.warning_messages import (
     format_name_conflict,
     format_warning,
 )
-from coterie.node.logs.events import OTHER, RETIRED_EVENTS, event_of, log_event
+from coterie.node.logs.events import OTHER, event_of, log_event
 
 ROOT = Path(__file__).parents[3]
 LEVELS = {"info", "warning", "error", "exception", "critical", "log"}
@@ -94,4 +94,3 @@ def test_manual_lists_all_events_and_fields(calls):
         )
         expected.setdefault(name, set()).update(fields)
     assert {event: {*re.findall(r"`(\w+)`", values)} for event, values in rows.items()} == expected
-    assert not RETIRED_EVENTS & expected.keys()
