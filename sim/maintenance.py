@@ -233,3 +233,10 @@ def damage(node: Handle, name: str, key: str) -> bool:
     node._driver.checkers.on_entry_damaged(full_key, name, key)
     lose_leaf(store, full_key)
     return True
+
+
+def request_rights(node: Handle, name: str, amount: int) -> None:
+    """Ask another member for the rights that a decrement of `name` by `amount` lacks."""
+    peer = node._peer()
+    peer.request_rights(name, amount, node._clock)
+    node._perform_effects(peer)

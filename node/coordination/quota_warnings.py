@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from coterie.gossip import Peer
 from coterie.gossip.diagnostics.operator_warnings import MAX_WARNINGS, REPEAT_INTERVAL_NS
 from coterie.node.configuration.durations import NS
-from coterie.node.errors import UNEXPECTED_NAME_REMEDY
+from coterie.node.errors import UNEXPECTED_NAME_REMEDY, NodeError
 from coterie.node.logs.events import log_event
 
 log = logging.getLogger("coterie")
@@ -52,6 +52,18 @@ class QuotaWarnings:
             until,
             outlook,
             extra=log_event("limiter.no_quota", limiter=limiter, reason=reason, until=until),
+        )
+
+
+def require_possible_quota(peer: Peer, limiter: str) -> None:
+    """Raise `NodeError` if this member has no vote, and no majority can give quota to a lender."""
+    names = peer.components.quotas.names
+    running = sum(other.name in names for other in peer.components.membership.full_others())
+    if peer.has_caught_up and 2 * running <= len(names) and (why := unexpected_name_reason(peer)):
+        raise NodeError(
+            f"the exact limiter {limiter!r} cannot get any quota",
+            why=f"{why}, and only {running} of the {len(names)} expected members are running",
+            remedy=UNEXPECTED_NAME_REMEDY,
         )
 
 

@@ -15,6 +15,7 @@ from coterie.gossip.wire.messages import KEY_BYTES
 from coterie.node.concurrency.node_lock import reads, uninterrupted
 from coterie.node.configuration.durations import NS, check_timeout, to_seconds
 from coterie.node.coordination.handles import CLOSED_POLL_SECONDS, Handle, HandleRuntime
+from coterie.node.coordination.quota_warnings import require_possible_quota
 from coterie.node.peer_clock import clock
 
 MIN_WINDOW_SECONDS = 0.1
@@ -214,6 +215,7 @@ class ExactLimiterBase(LimiterBase):
             shares.cancel(hit)
         self._record(n, admitted=hit.admitted is True)
         if not hit.admitted:
+            require_possible_quota(peer, self._name)
             runtime.quota_warnings.on_rejected(peer, self._name, self._window_ns, clock())
         return hit.admitted is True
 
@@ -239,6 +241,9 @@ class ExactLimiter(ExactLimiterBase):
         Returns:
             True if the hits are allowed, or False if no member that responded within `timeout`
             seconds had enough quota left.
+
+        Raises:
+            NodeError: This member is not in `expected`, and no majority of `expected` is running.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         admitted = self._take_local(key, n)

@@ -18,7 +18,6 @@ from typing import Any
 from coterie.crdt import CrdtError
 from coterie.sim.environment.event_queue import nanoseconds
 from coterie.sim.invariants.batches import ACCOUNT_PREFIX, LEDGER
-from coterie.sim.invariants.catalog import Exemption
 from coterie.sim.invariants.histories import ABSENT, Effect
 from coterie.sim.invariants.oracle import UNKNOWN_TTL, Cell, Change
 from coterie.sim.invariants.peer_state import is_syncing
@@ -126,7 +125,7 @@ class Client:
     def _removals(self) -> Iterator[Change]:
         for cell, before in self._values_before.items():
             if cell.place.kind in UNRESETTABLE_TYPES:
-                self._oracle.histories[cell].exemption = Exemption.COUNTER_DROPPED
+                self._oracle.on_counter_removed(cell, may_return=self._step.do != "drop")
             # An absent map entry is skipped, because removal leaves its tombstone in place.
             elif cell.place.kind != "map" or before is not ABSENT:
                 yield Change(cell, Effect.REMOVE)
@@ -138,7 +137,7 @@ class Client:
             if after is ABSENT or after == before:
                 continue
             if kind in UNRESETTABLE_TYPES:
-                self._oracle.histories[cell].exemption = Exemption.COUNTER_DROPPED
+                self._oracle.on_counter_removed(cell, may_return=True)
             elif kind == "counter":
                 yield Change(cell, Effect.ADD, after)
             else:

@@ -104,6 +104,8 @@ def draw_write(
         arguments["type"] = kind
     for name in spec.parameters:
         arguments[name] = ARGUMENT_GENERATORS[name](random, key, nodes)
+    if (kind, action_name) == ("bounded", "decrement"):
+        arguments["ask"] = True
     return action_name, arguments
 
 
@@ -187,8 +189,7 @@ def draw_batch(random: Random, nodes: Sequence[str]) -> Operation:
     """Return an atomic change to several values at a random node."""
     node = random.choice(nodes)
     if random.random() < 0.1:
-        kinds = [kind for kind in TYPE_WORKLOADS if kind not in ("gcounter", "bounded")]
-        names = TYPE_WORKLOADS[random.choice(kinds)].names
+        names = random.choice([*TYPE_WORKLOADS.values()]).names
         return "drop", {"node": node, "name": random.choice(names)}
     source, target = random.sample("abcde", 2)
     arguments = {"node": node, "amount": random.randint(1, 9), "source": source, "target": target}

@@ -114,6 +114,8 @@ def _put_or_delete(story: Story, node: str) -> None:
 def _change_rights(story: Story, node: str) -> None:
     action = story.random.choice(["increment", "increment", "decrement", "transfer"])
     arguments = {"to": story.shuffled(node)[0]} if action == "transfer" else {"type": "bounded"}
+    if action == "decrement":
+        story.add(action, node=node, name="tickets", amount=3, ask=True, **arguments)
     story.add(action, node=node, name="tickets", amount=story.random.randint(1, 9), **arguments)
 
 

@@ -18,8 +18,8 @@ P4. Scaling leaves two hosts and a majority of `expected`. `partition` needs an 
     covers all members. With exact limiters or a large host, no host is added, removed or replaced.
 P5. Clocks are correct, and all members run this release.
 P6. Of the writes to one sharded key, only increments overlap. A key with a TTL is written once
-    (DATA-24, SHARD-12). Grow-only counters are never dropped, and no increment of a bounded
-    counter is concurrent with its drop (DATA-16).
+    (DATA-24, SHARD-12). Grow-only counters are never dropped. Sales, but no increments, are
+    concurrent with the drop of a bounded counter.
 P7. A deadline is extended or cancelled only by a member that has all earlier changes to the name. A
     member that lacks these changes only adds one last item to an expired set or map, and the item
     may stay hidden until `MAX_HIDING_SECONDS` after the deadline. Only quotas get concurrent

@@ -25,6 +25,7 @@ from tests.deployments.workloads.increments import Increments
 from tests.deployments.workloads.limits import ExactLimits
 from tests.deployments.workloads.maps import Maps
 from tests.deployments.workloads.restores import Restores
+from tests.deployments.workloads.sales import Sales
 from tests.deployments.workloads.shards import Shards
 from tests.deployments.workloads.values import Values
 
@@ -65,10 +66,11 @@ class Clients:
         self._requests = [self._write, self._write_and_sync]
         self._requests += [self.shards.request, self.shards.read] * self._setup.uses_shards
         self.leases, self._batches = Leases(*shared), Batches(*shared)
-        self.quotas = Quotas(*shared)
+        self.quotas, self._sales = Quotas(*shared), Sales(*shared)
         self.increments = Increments(*shared)
         if self._setup.uses_counters:
             self._replicated += self.leases, self.quotas
+            self._requests.append(self._sales.request)
             self._requests.append(self.leases.write_after_deadline)
         self.limits = ExactLimits(*shared)
         self._requests += [self.limits.request] * self._setup.uses_exact_limits
@@ -117,7 +119,7 @@ class Clients:
         await self._timeline.wait_until(lambda: not self._active_requests, "all calls return")
 
     async def check_all(self, process: Process) -> None:
-        others = self._batches, self.restores, self.erasures
+        others = self._batches, self._sales, self.restores, self.erasures
         for workload in (*self._replicated, *others, *self._sharded):
             await workload.check_all(process)
 

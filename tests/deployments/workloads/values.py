@@ -75,7 +75,7 @@ class Values(Workload):
         value = self._current[kind]
         method = self._random.choice(kind.CHANGES)
         if kind is containers.BoundedCounter and method == "drop":
-            # An increment that is concurrent with the drop would bring back its whole row (P6).
+            # An increment that is concurrent with the drop may be dropped too (P6).
             if all(map(self._ledger.knowledge_of(process), value.adds)):
                 self._current[kind] = self.create(kind)
             else:
