@@ -30,6 +30,7 @@ from coterie.gossip.rpc import MAX_CACHED_RESPONSES
 from coterie.gossip.transport.backlog import MAX_BACKLOG_DATAGRAMS
 from coterie.gossip.transport.send_queue import MAX_UNRELIABLE_BYTES
 from coterie.gossip.transport.sender import MAX_LOST_RECORDS
+from coterie.gossip.transport.transport import MAX_HELD_SENDS
 from coterie.gossip.wire.messages import MAX_STREAM_SPAN
 from coterie.gossip.wire.user_messages import MAX_PARTS
 from coterie.sim.invariants.bounds.scale import Scale, Size
@@ -54,6 +55,7 @@ def _transport(peer: Peer, scale: Scale) -> Iterator[Size]:
     queued = max((sender.queue.frame_bytes for sender in senders), default=0)
     yield "transport senders", len(transport._senders), scale.members
     yield "transport receivers", len(transport._receivers), scale.members
+    yield "sends held for a commit", max(map(len, transport._held), default=0), MAX_HELD_SENDS
     yield "senders to flush", len(transport._to_flush), scale.members
     yield "acks to send", len(transport._acks_due), scale.members
     yield "allowances for untracked data", len(transport._untracked), scale.members
