@@ -1,7 +1,7 @@
 """Keeps the password in a cache's name out of listings.
 
-A Django cache is named after its `LOCATION`, which may still be the URL of a Redis server. The
-stored name keeps the password, because another name would lose the cache's entries and sessions.
+A Django cache is named after its `LOCATION`. The backends refuse the URL of a Redis server with a
+password, but data that was stored up to 0.13.0 can have such a name.
 """
 
 from __future__ import annotations

@@ -169,3 +169,26 @@ def test_unsent_writes_include_those_of_earlier_processes(how):
         assert any(len(cluster[name].map("m")) == 4 for name in ("n0", "n1"))
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize("kind", ["deadline", "sharded"])
+def test_unsent_writes_include_deadlines_and_sharded_maps(kind):
+    async def scenario(cluster):
+        node = cluster["n2"]
+        node.map("m")["k"] = 1
+        await node.sharded("s").put("old", 1)
+        await cluster.converged()
+        await trio.sleep(20)
+        assert node.unsent_writes() == 0
+        cluster.partition({"n2"})
+        await trio.sleep(20)
+        if kind == "deadline":
+            node.expire("m", 86400)
+        else:
+            await node.sharded("s").put("new", 1)
+        await trio.sleep(60)
+        assert node.unsent_writes() > 0
+        cluster.heal()
+        await cluster.until(lambda: node.unsent_writes() == 0, 120)
+
+    simulate(scenario)

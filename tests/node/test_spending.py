@@ -45,6 +45,16 @@ async def test_sale_collects_the_rights_of_several_members():
         assert await try_spend(cluster["n0"], 20) == 20
 
 
+@simulated
+async def test_waiting_callers_share_their_requests():
+    async with SimulatedCluster(2, faults=Faults(delay=0.05), observers=["n1"]) as cluster:
+        await stock_up(cluster, "n0", 1000)
+        async with trio.open_nursery() as nursery:
+            for _ in range(400):
+                nursery.start_soon(cluster["n1"].spend, "stock")
+        assert cluster["n1"].bounded("stock").value == 600
+
+
 @pytest.mark.parametrize("n", [1, 2])
 @simulated
 async def test_two_buyers_of_the_last_items_do_not_pass_them_around(n):
@@ -206,7 +216,9 @@ async def test_extensions_made_in_time_undo_an_expiry_on_the_other_side(last):
         for _ in range(4):
             await trio.sleep(15)
             cluster["n0"].expire("cart", 30)
-        cluster["n0"].expire("cart", last)
+        cluster["n0"].expire("cart", None)
+        if last:
+            cluster["n0"].expire("cart", last)
         cluster["n1"].set("cart").add("milk")
         await trio.sleep(5)
         cluster.heal()

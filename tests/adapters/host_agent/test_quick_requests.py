@@ -16,6 +16,7 @@ from coterie.adapters import use
 from coterie.adapters.host_agent import commit_queue, files
 from coterie.adapters.host_agent.launch import Launch
 from coterie.adapters.host_agent.protocol import Channel, Status, decode_error, encode, monotonic
+from coterie.adapters.host_agent.roles import Phase
 from coterie.adapters.host_agent.server import Server, WarningQueue
 from coterie.adapters.host_agent.shared_memory import MemoryWriter
 from coterie.adapters.operations import OPERATIONS, forget_handles
@@ -89,6 +90,8 @@ class Site:
         stack.callback(self.resume_disk)
 
     def _close_server(self):
+        if self.server.phase is not Phase.EXITING:
+            self.server.pause(Phase.EXITING)
         self.server.close()
         for connection in self._connections:
             connection.sock.close()
