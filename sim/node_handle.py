@@ -218,6 +218,11 @@ class Handle(NamedValues):
             if isinstance(effect, QueryAnswered) and effect.query == query
         }
 
+    @property
+    def tags(self) -> dict[str, str]:
+        """A copy of this member's tags. `set_tags` changes them."""
+        return dict(self._peer().tags)
+
     def set_tags(self, tags: Mapping[str, str]) -> bool:
         """Replace this member's tags. Return False if the tags are unchanged."""
         peer = self._unpaused_peer()

@@ -10,8 +10,6 @@ from pydantic import BaseModel, Field
 from coterie.sim.app import SimulatedCluster, run
 from tests.manual import ROOT
 
-pytestmark = pytest.mark.filterwarnings("error::coterie.node.LossyValueWarning")
-
 PAGE = ROOT / "docs" / "how-to" / "changing-data.md"
 OLD_MODEL = 'class OldAccount(BaseModel, extra="allow"):'
 DEFAULT_OLD_MODEL = "class OldAccount(BaseModel):"

@@ -23,7 +23,8 @@ from typing import NamedTuple
 
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.core.fragment import PAYLOAD, Entry, Fragment, Payload, dots, union
-from coterie.crdt.core.values import expiry_of, pack
+from coterie.crdt.core.keys import decode_key
+from coterie.crdt.core.values import DELETED, expiry_of, pack, packable
 from coterie.crdt.maintenance.backup_join import BackupJoin
 from coterie.crdt.maintenance.rewrite import Content, is_same
 from coterie.crdt.types.shard import Shard, is_visible
@@ -38,7 +39,7 @@ UNNAMED_MAP = "(unnamed sharded map)"
 
 
 class ShardWrite(NamedTuple):
-    """A new write that gives an entry its saved payload."""
+    """A new write that gives an entry its saved payload, or deletes it in a rollback."""
 
     key: bytes
     payload: Payload
@@ -56,7 +57,9 @@ class ShardPlan(NamedTuple):
         """Return the approximate number of bytes that the plan keeps in memory."""
         leaves = () if self.merged is None else self.merged.entries.items()
         merged = sum(len(key) + len(pack(entry[0][PAYLOAD])) for key, entry in leaves)
-        return merged + sum(len(write.key) + len(pack(write.payload)) for write in self.writes)
+        return merged + sum(
+            len(write.key) + len(pack(packable(write.payload))) for write in self.writes
+        )
 
 
 class ShardPlanner:
@@ -124,6 +127,12 @@ class ShardPlanner:
                     after = in_backup
                 elif in_backup is None and old and expiry_of(old[0][PAYLOAD]):
                     tally.add_problem(name, EXPIRED)
+            if after is not None and in_backup is None:
+                keys = [decode_key(key[MAP_PREFIX_BYTES:])]
+                tally.count_extra(name, keys, is_removed=options.rollback)
+                if options.rollback:
+                    writes.append(ShardWrite(key, DELETED, Operation.PUT))
+                    after = None
             tally.count(before, after, in_backup)
         context = join.context(self._store.replica)
         return ShardPlan(Fragment(entries, context) if is_affected and context else None, writes)

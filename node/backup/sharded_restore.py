@@ -31,6 +31,7 @@ from coterie.gossip.sharding.names import MAP_PREFIX_BYTES, map_prefix
 from coterie.gossip.sharding.operations import Operation
 from coterie.gossip.sharding.placement import union
 from coterie.gossip.sharding.requests import Cancel
+from coterie.gossip.sharding.shard_numbers import SHARDS
 from coterie.gossip.sharding.snapshot_format import decode_snapshot, empty_snapshot
 from coterie.gossip.sharding.snapshots import ReplicaState
 from coterie.gossip.sharding.transfers import MAX_TRANSFER_BYTES, MAX_TRANSFER_SHARDS
@@ -39,7 +40,7 @@ from coterie.node.backup.backup import read_chunks, read_writer_table
 from coterie.node.backup.sharded_backup import SnapshotReader
 from coterie.node.configuration.durations import NS
 from coterie.node.data.pickle_policy import is_unpickled
-from coterie.node.errors import CopiesUnreachable, NodeClosed
+from coterie.node.errors import BackupError, CopiesUnreachable, NodeClosed
 from coterie.node.storage.shard_calls import RETRY_INTERVAL_SECONDS, ShardCalls
 
 MAX_STALL_SECONDS = 30.0
@@ -89,7 +90,9 @@ class ShardRestore:
         self._writer_table = read_writer_table(file)
         """The dots that the snapshots omit from their causal contexts, to save space."""
         self._options = options
-        known_names = {*names, *calls.active_peer().components.shard_names.by_prefix.values()}
+        live_names = calls.active_peer().components.shard_names.by_prefix.values()
+        self._has_live_maps = not options.is_handoff and any(map(options.selects, live_names))
+        known_names = {*names, *live_names}
         self._names = {map_prefix(name): name for name in options.only or known_names}
         """The names of the selected maps, by prefix."""
         self._is_needed = options.only is None or not known_names.isdisjoint(options.only)
@@ -115,6 +118,17 @@ class ShardRestore:
         if not self._is_needed:
             # Restoring only replicated values must work even while shards are unreachable.
             self._positions = {}
+        elif self._options.rollback and not self._positions:
+            raise BackupError(
+                "cannot roll back a sharded map",
+                why="the backup has no sharded maps, as after --skip-sharded",
+                remedy="use another backup, or select other names",
+            )
+        elif self._positions and self._has_live_maps:
+            # The other shards were empty, but may have got entries since.
+            ignored = 0 if self._options.rollback else self._calls.placement().unreachable()
+            others = (shard_id for shard_id in range(SHARDS) if not ignored >> shard_id & 1)
+            self._positions = dict.fromkeys(others, range(0)) | self._positions
 
     def _is_selected(self, key: bytes) -> bool:
         return self._options.only is None or key[:MAP_PREFIX_BYTES] in self._names
@@ -146,7 +160,7 @@ class ShardRestore:
         """
         async with aclosing(self._plans(provenance, tally)) as plans:
             async for shard_id, plan in plans:
-                if plan.merged is None:
+                if plan.merged is None and not plan.writes:
                     del self._positions[shard_id]
 
     async def _plans(
@@ -166,10 +180,11 @@ class ShardRestore:
                 # The reader omits the shards that have never had data.
                 found = await reader.next_snapshot()
                 shard_id, live = found or (next(iter(remaining)), empty_snapshot())
-                position = remaining.pop(shard_id)
-                self._file.seek(position.start)
-                _, saved = decode_snapshot(self._file.read(len(position)))
-                saved.known.merge(self._writer_table.context(shard_id))
+                saved = Fragment({}, CausalContext())
+                if position := remaining.pop(shard_id):
+                    self._file.seek(position.start)
+                    _, saved = decode_snapshot(self._file.read(len(position)))
+                    saved.known.merge(self._writer_table.context(shard_id))
                 plan = planner.plan(live, saved, self._untrusted_keys(saved), tally)
                 live.release()
                 del saved
@@ -245,8 +260,8 @@ class ShardRestore:
                 if plan.merged is not None:
                     snapshots[shard_id] = empty_snapshot()
                     snapshots[shard_id].load_state(plan.merged.entries, plan.merged.known)
-                    writes += [(shard_id, write) for write in plan.writes]
-                    size += plan.size()
+                writes += [(shard_id, write) for write in plan.writes]
+                size += plan.size()
                 if size > MAX_TRANSFER_BYTES or len(snapshots) == MAX_TRANSFER_SHARDS:
                     await self._apply_batch(snapshots, writes)
                     snapshots = {}

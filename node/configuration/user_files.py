@@ -44,15 +44,19 @@ def read_bytes(path: str | Path, max_bytes: int = MAX_FILE_BYTES) -> bytes:
     return content
 
 
+def decode_text(content: bytes) -> str:
+    """Decode UTF-8, or the UTF-16 that Windows PowerShell writes, and drop a byte-order mark."""
+    return content.decode(json.detect_encoding(content))
+
+
 def read_text(path: str | Path) -> str:
-    """Read a file in UTF-8, or in the UTF-16 that Windows PowerShell writes.
+    """Read a text file. See `decode_text`.
 
     Raises:
         OSError: The file cannot be read, is too large, or is not text.
     """
     try:
-        content = read_bytes(path)
-        text = content.decode(json.detect_encoding(content))
+        text = decode_text(read_bytes(path))
     except ValueError:
         text = "\0"
     if "\0" in text:

@@ -68,6 +68,16 @@ class LimiterBase(Handle):
         self._hash = blake2b(pack([name, self._window_ns]), digest_size=KEY_BYTES)
         self._description = f"{name!r}: {rate} in {per} s"
 
+    @property
+    def rate(self) -> int:
+        """The number of hits that a key may make in a window."""
+        return self._rate
+
+    @property
+    def per(self) -> float:
+        """The length of the window, in seconds."""
+        return self._window_ns / NS
+
     def _record(self, n: int, *, admitted: bool) -> None:
         self._runtime().limiter_stats.record(self._stats_key, n, admitted=admitted)
 

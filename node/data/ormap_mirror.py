@@ -20,6 +20,7 @@ from coterie.crdt.core.paths import walk
 from coterie.crdt.core.schema import TYPES
 from coterie.crdt.core.values import detached, key_to_element
 from coterie.crdt.store.read_copy import MAX_DIRECT_READ_LEAVES, ReadCopy
+from coterie.crdt.types.orset import freeze
 
 MIN_MIRRORED_LEAVES = 16
 """A smaller map is cheap enough to copy for each event."""
@@ -148,9 +149,9 @@ def _build_value(
     """Return what `ORMap.value` returned when `log` had `length` entries."""
     parts = _apply(load_base(), log[:length])
     root: dict[Any, Any] = {}
-    # A register can hold a dict too, so nested maps are recognized by identity.
+    # A register can hold a dict or a list too, so nested maps and sets are recognized by identity.
     map_ids = set()
-    sets = []
+    sets = {}
     # If a key has several types, the first type in path order hides the others.
     for path in sorted(parts):
         parents, key, value, is_element = parts[path]
@@ -164,13 +165,13 @@ def _build_value(
                 break
         else:
             if key in parent:
-                if is_element and type(parent[key]) is set:
-                    parent[key].add(value)
+                if is_element and id(parent[key]) in sets:
+                    parent[key].append(value)
             elif is_element:
-                parent[key] = {value}
-                sets.append((parent, key))
+                parent[key] = [value]
+                sets[id(parent[key])] = parent, key
             else:
                 parent[key] = value if type(value) is int else detached(value)
-    for parent, key in sets:
-        parent[key] = frozenset(parent[key])
+    for parent, key in sets.values():
+        parent[key] = freeze(parent[key])
     return root

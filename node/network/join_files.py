@@ -6,7 +6,6 @@ name that stops resolving keeps its last known addresses.
 
 from __future__ import annotations
 
-import json
 import logging
 import re
 from collections.abc import Awaitable, Callable, Iterable
@@ -17,6 +16,7 @@ import trio
 from coterie.gossip import Address
 from coterie.node import platform
 from coterie.node.concurrency.worker_threads import run_in_thread
+from coterie.node.configuration.user_files import decode_text
 from coterie.node.errors import ConfigError
 from coterie.node.logs.events import log_event
 from coterie.node.network.addresses import (
@@ -115,7 +115,7 @@ def read_seed_file(file: str) -> list[Endpoint]:
     if len(content) > MAX_FILE_BYTES:
         raise OSError(f"it is larger than {MAX_FILE_BYTES:,} bytes")
     try:
-        text = content.decode(json.detect_encoding(content))
+        text = decode_text(content)
     except UnicodeDecodeError:
         raise OSError("it is not UTF-8") from None
     endpoints = []

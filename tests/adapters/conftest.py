@@ -19,6 +19,8 @@ def node():
 @pytest.fixture(scope="session")
 def site():
     """Configure the Django site. Django settings cannot be undone within a process."""
-    from tests.adapters import site
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("COTERIE_APPLICATION", "test-site")
+        from tests.adapters import site
 
     return site

@@ -122,7 +122,7 @@ def test_inc_replaces_a_value_that_a_retired_secret_has_signed(config):
 
 def test_flask_caching_memoizes_and_invalidates():
     app, calls = Flask(__name__), []
-    cache = Cache(app, config={"CACHE_TYPE": "coterie.adapters.cachelib.CoterieCache"})
+    cache = Cache(app, config={"CACHE_TYPE": "coterie.adapters.flask_caching.CoterieCache"})
 
     @cache.memoize(60)
     def price(item):

@@ -66,23 +66,8 @@ def test_forked_process_becomes_a_separate_member(alone):
     until(lambda: node.counter("seen").value == 1)
 
 
-def test_processes_started_in_same_directory_form_a_cluster(tmp_path):
-    there, elsewhere = tmp_path / "there", tmp_path / "elsewhere"
+def test_working_directory_does_not_name_the_application(tmp_path):
     environ = {name: text for name, text in os.environ.items() if name != "COTERIE_APPLICATION"}
-    workers, outputs = [], []
-    try:
-        for directory in (there, there, elsewhere):
-            directory.mkdir(exist_ok=True)
-            workers.append(
-                subprocess.Popen(
-                    [sys.executable, "-c", WORKER], cwd=directory, env=environ, text=True,
-                    stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-                )
-            )  # fmt: skip
-            outputs.append(workers[-1].stdout.readline().split(maxsplit=1))
-    finally:
-        for worker in workers:
-            worker.communicate("\n", timeout=30)
-        for _, application in outputs:
-            clean_up(application.strip())
-    assert [count for count, _ in outputs] == ["1", "2", "1"]
+    command = [sys.executable, "-c", WORKER]
+    done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, check=False)
+    assert b"application: is required for the adapters" in done.stderr

@@ -56,19 +56,22 @@ def test_each_recipe_recovers_from_its_accident(application, capsys, monkeypatch
 
         coterie("map put prices milk 0")
         coterie("map put prices tea 3")
-        assert follow("Values were overwritten").count("0 added, 1 changed") == 2
-        assert (coterie("map get prices milk"), coterie("map get prices tea")) == ("2", "3")
+        report = follow("Values were overwritten or added")
+        assert report.count("0 added, 1 changed, 0 kept, 1 removed") == 2
+        assert report.startswith("would remove prices['tea']\n")
+        assert coterie("map get prices milk") == "2"
+        assert coterie("map get prices tea --default none") == '"none"'
+        coterie("map put prices tea 3")
 
         # Only the lost disk and the backup have the next write.
         coterie("wait --for shards")
         survivor.kill()
         coterie(f"--agent {lost.http} map put prices rice 4")
-        # The backup's warning depends on whether the agent has noticed the failure.
+        # The refusal depends on whether the agent has noticed the failure.
         until(lambda: count_present(lost) == 1)
-        assert run("--agent", lost.http, "backup", "nightly.backup") == 0
-        warning, summary = capsys.readouterr().err.splitlines()
-        assert "the agent is in a minority (1 of 2 members)" in warning
-        assert summary.startswith("the backup holds ")
+        assert run("--agent", lost.http, "backup", "nightly.backup") == 1
+        assert "in a minority (1 of 2 members)" in capsys.readouterr().err
+        assert run("--agent", lost.http, "backup", "nightly.backup", "--allow-unready") == 0
         lost.kill()
         shutil.rmtree(lost.directory / lost.name)
         survivor.start(join=[])

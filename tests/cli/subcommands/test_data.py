@@ -1,13 +1,14 @@
 """The subcommands for counters, sets, maps and the other data types."""
 
 import json
+import re
 
 import pytest
 
 from coterie.agent.client import Client
 from coterie.cli.demo.cluster import Agent
 from coterie.cli.subcommands.values import parse_value
-from tests.cli.running import Output, run_failing, run_ok
+from tests.cli.running import Output, run, run_failing, run_ok
 
 
 def test_counter_increments_and_decrements(agent: Agent, capsys: Output) -> None:
@@ -189,3 +190,42 @@ def test_raw_option_prints_strings_unquoted(agent: Agent, capsys: Output) -> Non
         assert run_ok(capsys, *get.split(), "--raw") == "1.10\n"
         run_ok(capsys, *put.split(), "[1]")
         assert run_ok(capsys, *get.split(), "--raw") == "[1]\n"
+
+
+def test_flag_is_tested_by_the_exit_status(agent, capsys):
+    assert run("flag", "test", "tested") == 1
+    run_ok(capsys, "flag", "enable", "tested")
+    assert run_ok(capsys, "flag", "test", "tested") == ""
+
+
+@pytest.mark.parametrize("path", ["register", "map key", "sharded key"])
+def test_default_stands_only_for_an_absent_value(agent, capsys, path):
+    kind, *key = path.split()
+    get = kind, "get", f"default {kind}", *key, "--default", "7"
+    assert run_ok(capsys, *get) == "7\n"
+    run_ok(capsys, kind, "put" if key else "set", f"default {kind}", *key, "null")
+    assert run_ok(capsys, *get) == "null\n"
+
+
+def test_default_hides_no_error(agent, capsys):
+    run_ok(capsys, "counter", "increment", "not a register")
+    run_failing(capsys, 1, "register", "get", "not a register", "--default", "7")
+
+
+def test_export_with_a_ttl_is_marked_and_refused(agent, capsys, tmp_path):
+    run_ok(capsys, "map", "put", "leases", "ann", "1", "--ttl", "1h")
+    export = run_ok(capsys, "map", "get", "leases", "-o", "json")
+    assert json.loads(export) == {"value": {"ann": 1}, "has_ttls": True}
+    (file := tmp_path / "export").write_text(export)
+    assert "restore --only" in run_failing(capsys, 2, "map", "update", "new", "--file", str(file))
+
+
+def test_output_form_of_bytes_is_not_written(agent, capsys):
+    assert "output form" in run_failing(capsys, 2, "register", "set", "logo", '{"base64": "AA=="}')
+
+
+def test_set_in_an_ormap_keeps_equal_elements_apart(agent, capsys):
+    for element in ("1", "true"):
+        run_ok(capsys, "ormap", "add", "mixed", "set", element)
+    for path in (["mixed"], ["mixed", "set"]):
+        assert {"1", "true"} == set(re.findall("1|true", run_ok(capsys, "ormap", "get", *path)))
