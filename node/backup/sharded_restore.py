@@ -11,7 +11,7 @@ maps.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, BinaryIO
@@ -80,7 +80,7 @@ class ShardRestore:
         self,
         calls: ShardCalls,
         file: BinaryIO,
-        names: Iterable[str],
+        names: Collection[str],
         options: RestoreOptions,
         *,
         is_trusted: bool,
@@ -92,6 +92,7 @@ class ShardRestore:
         self._options = options
         live_names = calls.active_peer().components.shard_names.by_prefix.values()
         self._has_live_maps = not options.is_handoff and any(map(options.selects, live_names))
+        self._has_saved_maps = any(map(options.selects, names))
         known_names = {*names, *live_names}
         self._names = {map_prefix(name): name for name in options.only or known_names}
         """The names of the selected maps, by prefix."""
@@ -118,13 +119,13 @@ class ShardRestore:
         if not self._is_needed:
             # Restoring only replicated values must work even while shards are unreachable.
             self._positions = {}
-        elif self._options.rollback and not self._positions:
+        elif self._options.rollback and self._has_saved_maps and not self._positions:
             raise BackupError(
                 "cannot roll back a sharded map",
                 why="the backup has no sharded maps, as after --skip-sharded",
                 remedy="use another backup, or select other names",
             )
-        elif self._positions and self._has_live_maps:
+        elif (self._positions or self._options.rollback) and self._has_live_maps:
             # The other shards were empty, but may have got entries since.
             ignored = 0 if self._options.rollback else self._calls.placement().unreachable()
             others = (shard_id for shard_id in range(SHARDS) if not ignored >> shard_id & 1)

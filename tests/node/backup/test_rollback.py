@@ -74,3 +74,15 @@ def test_rollback_refuses_a_sharded_map_that_the_backup_has_skipped(node, tmp_pa
         node.restore(tmp_path / "backup", only=["flag", "carts"], rollback=True)
     assert node.sharded("carts").get("ann") == 1
     assert node.flag("flag").value
+
+
+def test_rollback_to_a_backup_that_lacks_the_names_can_be_repeated(node, tmp_path):
+    node.map("map")["kept"] = 1
+    node.backup(path := tmp_path / "backup")
+    node.sharded("carts").put("ann", 1)
+    node.counter("counter").increment()
+    node.expire("counter", 3600)
+    for _ in range(2):
+        node.restore(path, only=["map", "carts", "counter"], rollback=True)
+        assert node.sharded("carts").get("ann") is None
+        assert (node.counter("counter").value, node.ttl("counter")) == (0, None)
