@@ -95,9 +95,6 @@ def _is_local_host(authority: str) -> bool:
 
 
 def cookie_name(headers: Mapping[str, str]) -> str:
-    """Return the name of the token cookie.
-
-    The name includes the port because browsers share cookies among all ports of a host.
-    """
+    """Return the name of the cookie in which release 0.13.0 kept the dashboard's token."""
     _, port = _host_and_port(f"http://{headers.get('host')}")
     return f"coterie-token-{port}"

@@ -1,6 +1,6 @@
 // The convergence panel and the cluster's event feed.
 
-import { request } from "./agent.js";
+import { Editor } from "./editing.js";
 import { Component, StatusIcon, allOf, pluralize, html, formatList, resetIfUnchanged } from "./page.js";
 
 function describeMinority({ present, expected, missing }) {
@@ -68,7 +68,8 @@ function describeEvent(event) {
 }
 
 export class Events extends Component {
-  state = { filter: "", frozen: null, problem: "" };
+  state = { filter: "", frozen: null };
+  editor = new Editor(this);
 
   pause() {
     this.setState({ frozen: this.state.frozen ? null : this.props.events });
@@ -79,16 +80,11 @@ export class Events extends Component {
     const form = event.target;
     const topic = form.topic.value;
     const payload = form.payload.value;
-    try {
-      await request("POST", "v1/broadcast", { body: JSON.stringify(payload ? { topic, payload } : { topic }) });
-      resetIfUnchanged(form, { topic, payload });
-      this.setState({ problem: "" });
-    } catch (problem) {
-      this.setState({ problem: problem.message });
-    }
+    const body = JSON.stringify(payload ? { topic, payload } : { topic });
+    if (await this.editor.send({ method: "POST", path: "v1/broadcast", body })) resetIfUnchanged(form, { topic, payload });
   }
 
-  render({ events }, { filter, frozen, problem }, { canWrite }) {
+  render({ events }, { filter, frozen }, { canWrite }) {
     const shown = frozen ?? events;
     const newer = frozen ? events.filter((event) => event.number > (frozen[0]?.number ?? 0)).length : 0;
     const needle = filter.toLowerCase();
@@ -113,12 +109,12 @@ export class Events extends Component {
           </li>`,
         )}
       </ul>
-      ${canWrite && html`<form class="line" onSubmit=${(event) => this.broadcast(event)}>
+      ${canWrite && html`<form class="line" onInput=${this.editor.onInput} onSubmit=${(event) => this.broadcast(event)}>
         <input name="topic" required placeholder="topic" aria-label="Broadcast topic" />
         <input name="payload" placeholder="message" aria-label="Broadcast message" />
         <button>Broadcast</button>
       </form>`}
-      ${problem && html`<p class="problem" role="alert">${problem}</p>`}
+      ${this.editor.state !== "idle" && this.editor.render()}
     </section>`;
   }
 }

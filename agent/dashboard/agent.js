@@ -14,29 +14,48 @@ export function buildUrl(path, query = {}) {
   return text ? `${path}?${text}` : path;
 }
 
-/** Sends a request and returns the JSON object in the response. Throws `Problem` on failure. */
-export async function request(method, path, { query, body, headers } = {}) {
-  let response;
-  try {
-    response = await fetch(buildUrl(path, query), { method, body, headers });
-  } catch {
-    throw new Problem(0, "the agent is not responding");
-  }
-  const text = await response.text();
-  const isJson = /json/.test(response.headers.get("Content-Type"));
-  const content = text && isJson ? JSON.parse(text) : {};
-  if (!response.ok) throw new Problem(response.status, content.detail ?? response.statusText);
-  return content;
+const TOKEN_KEY = `coterie token ${location.pathname}`; // A proxy may serve several agents from one origin.
+const LOGIN_MS = 30 * 86400 * 1000;
+const REQUEST_TIMEOUT_MS = 10_000;
+
+/** Returns the header with the stored token. Unlike a cookie, it never reaches another port of the host. */
+function credentials() {
+  const login = JSON.parse(localStorage.getItem(TOKEN_KEY));
+  return login?.until > Date.now() ? { Authorization: `Bearer ${login.token}` } : {};
 }
 
-export const read = (path, query) => request("GET", path, { query });
+/** Sends a request, and returns the result of `consume` for its response. Throws `Problem` on failure. */
+async function exchange(url, options, consume) {
+  try {
+    const response = await fetch(url, { ...options, headers: { ...credentials(), ...options.headers } });
+    if (response.ok) return await consume(response);
+    const content = /json/.test(response.headers.get("Content-Type")) ? await response.json() : {};
+    throw new Problem(response.status, content.detail ?? `the response has the status ${response.status}`);
+  } catch (error) {
+    throw error instanceof Problem ? error : new Problem(0, "the agent is not responding");
+  }
+}
 
-/** Stores a token in the browser's login cookie. */
-export const logIn = (token) =>
-  request("POST", "v1/login", { headers: { Authorization: `Bearer ${token}` } });
+/** Sends a request and returns the text of the response. Throws `Problem` on failure. */
+export function request(method, path, { query, body, headers, timeout = REQUEST_TIMEOUT_MS } = {}) {
+  const options = { method, body, headers, signal: AbortSignal.timeout(timeout) };
+  return exchange(buildUrl(path, query), options, (response) => response.text());
+}
 
-/** Deletes the login cookie. */
-export const logOut = () => request("DELETE", "v1/login");
+export const read = async (path, query, timeout) => JSON.parse(await request("GET", path, { query, timeout }));
+
+/** Stores a token for all windows of this page, if the agent accepts it. */
+export async function logIn(token) {
+  await request("GET", "v1/dashboard/suspicions", { headers: { Authorization: `Bearer ${token}` } });
+  localStorage.setItem(TOKEN_KEY, JSON.stringify({ token, until: Date.now() + LOGIN_MS }));
+}
+
+export const logOut = () => localStorage.removeItem(TOKEN_KEY);
+
+/** Calls `onChange` with whether there is a token, whenever another window logs in or out. */
+export function followLogins(onChange) {
+  window.addEventListener("storage", ({ key, newValue }) => (key === TOKEN_KEY || key === null) && onChange(newValue !== null));
+}
 
 /** Wraps `work` so that it never runs concurrently: calls made while it runs cause one more run.
  * A `Problem` is ignored, because the live stream reports the same failure. */
@@ -61,7 +80,6 @@ export function coalesced(work) {
 }
 
 const STREAM_TIMEOUT_MS = 5000; // The agent sends a message every second.
-const PROBE_TIMEOUT_MS = 2000; // Applies to the request that diagnoses a failed stream.
 const RECONNECT_DELAY_MS = 1000;
 
 /** The agent's event stream. It is open only while the page is visible, because all tabs of a
@@ -75,42 +93,41 @@ export class LiveStream {
     this.start();
   }
 
-  start() {
+  async start() {
     this.stop();
     if (document.hidden) return;
-    this.source = new EventSource("v1/dashboard/live");
-    this.source.onmessage = (event) => {
-      this.resetTimeout();
-      this.onMessage(JSON.parse(event.data));
-    };
-    this.source.onerror = () => this.fail();
+    const connection = new AbortController();
+    this.connection = connection;
     this.resetTimeout();
+    const problem = await exchange("v1/dashboard/live", { method: "GET", signal: connection.signal }, (response) => this.follow(response))
+      .catch((problem) => problem);
+    if (connection !== this.connection) return;
+    this.stop();
+    if (problem) this.onProblem(problem);
+    // Do not reconnect until the user enters another token.
+    if (problem?.status !== 401 && problem?.status !== 403) this.timer = setTimeout(() => this.start(), RECONNECT_DELAY_MS);
+  }
+
+  /** Delivers the events of `response` until it ends. The agent sends each as a single line. */
+  async follow(response) {
+    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+    let unfinished = "";
+    for (let part; !(part = await reader.read()).done;) {
+      this.resetTimeout();
+      const lines = (unfinished + part.value).split("\n");
+      unfinished = lines.pop();
+      for (const line of lines) if (line.startsWith("data:")) this.onMessage(JSON.parse(line.slice(5)));
+    }
   }
 
   stop() {
     clearTimeout(this.timer);
-    this.source?.close();
+    this.connection?.abort();
+    this.connection = null;
   }
 
   resetTimeout() {
     clearTimeout(this.timer);
-    this.timer = setTimeout(() => this.fail(), STREAM_TIMEOUT_MS);
-  }
-
-  /** Handles a stream failure. `EventSource` hides the cause, so a separate request determines it. */
-  async fail() {
-    this.stop();
-    try {
-      await Promise.race([
-        read("v1/dashboard/suspicions"),
-        new Promise((_, reject) => setTimeout(reject, PROBE_TIMEOUT_MS, new Problem(0, "the agent is not responding"))),
-      ]);
-    } catch (problem) {
-      this.onProblem(problem);
-      // Do not reconnect until the user enters another token.
-      if (problem.status === 401 || problem.status === 403) return;
-    }
-    clearTimeout(this.timer);
-    this.timer = setTimeout(() => this.start(), RECONNECT_DELAY_MS);
+    this.timer = setTimeout(() => this.connection?.abort(), STREAM_TIMEOUT_MS);
   }
 }

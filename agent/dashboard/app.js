@@ -1,16 +1,17 @@
 // The root component. It holds the state received from the agent and passes it to the panels.
 
 import { Convergence, Events } from "./activity.js";
-import { LiveStream, coalesced, logOut, read } from "./agent.js";
+import { LiveStream, coalesced, followLogins, logOut, read, request } from "./agent.js";
 import { Caches } from "./caches.js";
 import { DiagnosticsDialog } from "./diagnostics.js";
 import { Coordination, PresenceDialog } from "./coordination.js";
 import { Data } from "./data.js";
+import { Confirmation, guardDoubleClicks } from "./editing.js";
 import { Header, LossNotice } from "./header.js";
 import { Help, handleShortcut } from "./shortcuts.js";
 import { Login } from "./login.js";
 import { MemberDialog, Members, Suspicions } from "./members.js";
-import { Component, Loading, html, focusFirstRow, render } from "./page.js";
+import { Component, Loading, html, focusFirstRow, keepFocus, render } from "./page.js";
 import { ServiceDialog, Services } from "./services.js";
 import { ShardHealth } from "./sharded.js";
 
@@ -18,29 +19,38 @@ const MAX_EVENTS = 500;
 const HISTORY_LENGTH = 60; // The number of polls in the convergence chart.
 const POLL_INTERVAL_MS = 5000; // For data that the agent must fetch from other members.
 
+const INITIAL_STATE = {
+  live: null, lost: false, login: null, dialog: "", member: "", service: "", topic: null, question: null,
+  agreement: null, history: [], cases: null, unreached: [], events: [], services: [], caches: [],
+  coordination: { presence: [], leaders: [], limits: [] },
+};
+
 class App extends Component {
-  state = {
-    live: null, lost: false, login: null, dialog: "", member: "", service: "", topic: null,
-    agreement: null, history: [], cases: null, unreached: [], events: [], services: [], caches: [],
-    coordination: { presence: [], leaders: [], limits: [] },
-  };
+  state = INITIAL_STATE;
   number = 0;
 
   /** Tells all components what the user may do, so that they offer no action that would be rejected. */
   getChildContext() {
     const scope = this.state.live?.scope;
-    return { canWrite: scope === "write" || scope === "admin", isAdmin: scope === "admin" };
+    return { canWrite: scope === "write" || scope === "admin", isAdmin: scope === "admin", isLost: this.state.lost, confirm: this.confirm };
+  }
+
+  /** Asks before a destructive `action`, and returns the answer. See `Confirmation`. */
+  confirm = (action, what) => new Promise((resolve) => {
+    const onAnswer = (answer) => this.setState({ question: null }, () => resolve(answer));
+    this.setState({ question: { action, what, onAnswer } });
+  });
+
+  /** Closes the stream, forgets all that the agent has sent, and shows the login form. */
+  endLogin(reason = "") {
+    this.live.stop();
+    this.setState({ ...INITIAL_STATE, login: reason });
   }
 
   componentDidMount() {
     this.live = new LiveStream((event) => this.onEvent(event), (problem) => this.onProblem(problem));
-    setInterval(() => {
-      if (!this.state.live || this.state.lost) return;
-      this.pollMembers();
-      this.pollData();
-      this.pollCoordination();
-      this.pollCaches();
-    }, POLL_INTERVAL_MS);
+    followLogins((hasToken) => (hasToken ? this.live.start() : this.endLogin()));
+    setInterval(() => this.state.live && !this.state.lost && this.pollAll(), POLL_INTERVAL_MS);
     document.addEventListener("keydown", (event) => {
       const field = event.target.closest("input, textarea, select");
       const isFilter = field?.type === "search";
@@ -56,13 +66,11 @@ class App extends Component {
   handleShortcut = (key) => handleShortcut(key, (dialog) => this.setState({ dialog }));
 
   onEvent(event) {
-    if (event.kind === "same") return this.state.lost && this.setState({ lost: false });
+    if (event.kind === "same") return;
     if (event.kind === "state") {
       const previous = this.state.live;
-      if (!previous) this.pollMembers();
-      if (!previous) this.pollCoordination();
-      if (!previous) this.pollCaches();
-      if (previous?.version !== event.version) this.pollData();
+      if (!previous || this.state.lost) this.pollAll();
+      else if (previous.version !== event.version) this.pollData();
       document.title = `${event.name} · coterie`;
       this.setState({ live: event, lost: false, login: null });
       return;
@@ -73,9 +81,13 @@ class App extends Component {
   }
 
   onProblem(problem) {
-    if (problem.status === 401) this.setState({ login: "" });
-    else if (problem.status === 403) this.setState({ login: problem.message });
+    if (problem.status === 401) this.endLogin();
+    else if (problem.status === 403) this.endLogin(problem.message);
     else this.setState({ lost: true });
+  }
+
+  pollAll() {
+    for (const poll of [this.pollMembers, this.pollData, this.pollCoordination, this.pollCaches]) poll();
   }
 
   /** Fetches suspicions and reachability, for which the agent queries the other members. */
@@ -91,7 +103,8 @@ class App extends Component {
   pollData = coalesced(async () => {
     const [agreement, { services }] = await Promise.all([read("v1/dashboard/agreement"), read("v1/services")]);
     const running = agreement.holding.length + agreement.lacking.length;
-    this.setState(({ history, live: { minority } }) => {
+    this.setState(({ history, live }) => {
+      const minority = live?.minority;
       const fraction = Math.min(agreement.holding.length / running, minority ? minority.present / minority.expected : 1);
       return { agreement, services, history: [...history, fraction].slice(-HISTORY_LENGTH) };
     });
@@ -103,15 +116,16 @@ class App extends Component {
   /** Fetches the statistics of the caches. Reads change them without changing the data. */
   pollCaches = coalesced(async () => this.setState({ caches: (await read("v1/caches")).caches }));
 
-  render(_, { live, lost, login, dialog, member, service, topic, agreement, coordination, history, cases, unreached, events, services, caches }) {
+  render(_, { live, lost, login, dialog, member, service, topic, question, agreement, coordination, history, cases, unreached, events, services, caches }) {
     if (login !== null) return html`<${Login} reason=${login} onDone=${() => this.live.start()} />`;
     if (!live) return html`<main class="login">${lost ? html`<p class="soft">The agent is not responding.</p>` : html`<${Loading} />`}</main>`;
     const onOpen = (name) => this.setState({ member: name });
     const onClose = () => this.setState({ member: "", service: "", topic: null, dialog: "" });
     const selected = live.members.find((each) => each.name === member);
     return html`<div class="page ${lost ? "lost" : ""}">
+      ${lost && html`<p class="offline" role="alert">The agent is not responding, so this page is out of date. Reconnecting…</p>`}
       <${Header} live=${live} agreement=${agreement} unreached=${unreached} services=${services} lost=${lost}
-        onKey=${this.handleShortcut} onLogOut=${() => logOut().then(() => this.live.start())} />
+        onKey=${this.handleShortcut} onLogOut=${() => (logOut(), this.endLogin())} />
       <${LossNotice} losses=${live.losses} application=${live.application} />
       <main>
         <${Members} live=${live} unreached=${unreached} onOpen=${onOpen} />
@@ -131,9 +145,14 @@ class App extends Component {
       ${topic !== null && html`<${PresenceDialog} key=${topic} topic=${topic} onClose=${onClose} />`}
       ${dialog === "diagnostics" && html`<${DiagnosticsDialog} application=${live.application} onClose=${onClose} />`}
       ${dialog === "help" && html`<${Help} onClose=${onClose} />`}
+      ${question && html`<${Confirmation} ...${question} />`}
     </div>`;
   }
 }
 
+// Scripts cannot delete the cookie in which release 0.13.0 kept the token. The next load tries again.
+request("DELETE", "v1/login").catch(() => {});
+guardDoubleClicks();
+keepFocus();
 document.querySelector("#placeholder").remove();
 render(html`<${App} />`, document.body);

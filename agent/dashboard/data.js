@@ -1,72 +1,44 @@
 // The data browser: a paged list of names, and the contents of the selected name.
 
-import { buildUrl, read, request } from "./agent.js";
+import { read } from "./agent.js";
+import { Editor } from "./editing.js";
+import { Loader } from "./loading.js";
 import { Operations } from "./operations.js";
-import { Component, Label, Loading, compareNames, formatCommand, formatVariable, html } from "./page.js";
-import { ShardedMaps } from "./sharded.js";
+import { Component, Label, Loading, Ttl, compareNames, formatCommand, formatVariable, html, pluralize } from "./page.js";
+import { ShardedLookup, ShardedMaps } from "./sharded.js";
 import { Values } from "./values.js";
 
 const PAGE_ROWS = 100; // Must match the agent's page size.
-const RELOAD_DELAY_MS = 400; // Debounces reloads after the data or the filter changes.
+const SEARCH_DELAY_MS = 400; // Debounces the filter.
 
-/** Base class that loads the rows of `selection` page by page, and reloads when the data changes. */
-class PagedList extends Component {
-  state = { page: null, problem: "", find: "", starts: [""], isLoading: true };
-  /** The request in flight, as `{ isOutdated }`. Only its response is shown. */
-  pending = null;
+/** Base class that loads the rows of `selection` page by page. */
+class PagedList extends Loader {
+  state = { ...this.state, find: "", starts: [""] };
 
-  componentDidMount() {
-    this.load();
-  }
-
-  componentDidUpdate(previous) {
-    if (previous.version === this.props.version) return;
-    // Let the request finish. If each change replaced the request, a busy agent's list would stay empty.
-    if (this.pending) this.pending.isOutdated = true;
-    else this.loadSoon();
-  }
-
-  componentWillUnmount() {
-    clearTimeout(this.timer);
-    this.pending = null;
-  }
-
-  loadSoon() {
-    this.timer ??= setTimeout(() => this.load(), RELOAD_DELAY_MS);
-  }
-
-  async load() {
-    clearTimeout(this.timer);
-    this.timer = null;
-    const pending = { isOutdated: false };
-    this.pending = pending;
+  fetch() {
     const { find, starts } = this.state;
-    let update;
-    try {
-      const page = await read("v1/dashboard/data", { ...this.props.selection, start: starts.at(-1), find });
-      update = { page, problem: "" };
-    } catch (problem) {
-      update = { problem: problem.message };
-    }
-    if (pending !== this.pending) return;
-    this.pending = null;
-    this.setState({ ...update, isLoading: false });
-    if (pending.isOutdated) this.loadSoon();
+    return read("v1/dashboard/data", { ...this.props.selection, start: starts.at(-1), find });
+  }
+
+  componentDidUpdate() {
+    const { data, starts, isLoading } = this.state;
+    // The last entries have been deleted.
+    if (!isLoading && starts.length > 1 && !data.rows.length && !data.next) this.goToPage(starts.slice(0, -1));
   }
 
   find(text) {
-    this.pending = null;
     this.setState({ find: text, starts: [""], isLoading: true });
-    this.loadSoon();
+    this.loadAfter(SEARCH_DELAY_MS);
   }
 
   goToPage(starts) {
+    this.cancel();
     this.setState({ starts, isLoading: true }, () => this.load());
   }
 
   /** Renders the search field and the pagination buttons. */
   filter(what) {
-    const { page, find, starts, isLoading } = this.state;
+    const { data: page, find, starts, isLoading } = this.state;
     const first = (starts.length - 1) * PAGE_ROWS + 1;
     const rows = page?.rows.length ?? 0;
     return html`<div class="line">
@@ -74,77 +46,93 @@ class PagedList extends Component {
         onInput=${(event) => this.find(event.target.value)} />
       ${(starts.length > 1 || page?.next) && html`
         <button aria-label="Previous page" disabled=${starts.length === 1} onClick=${() => this.goToPage(starts.slice(0, -1))}>‹</button>
-        <span class="soft">${first.toLocaleString("en")}–${(first + rows - 1).toLocaleString("en")}
-          ${page?.type && !page.has_more && !find && ` of ${page.entries.toLocaleString("en")}`}</span>
+        ${rows > 0 && html`<span class="soft">${first.toLocaleString("en")}–${(first + rows - 1).toLocaleString("en")}
+          ${page?.type && !page.has_more && !find && ` of ${page.entries.toLocaleString("en")}`}</span>`}
         <button aria-label="Next page" disabled=${isLoading || !page?.next} onClick=${() => this.goToPage([...starts, page.next])}>›</button>`}
-      ${isLoading && html`<${Loading} />`}
+      ${isLoading && page && html`<${Loading} />`}
+      ${!isLoading && find && page?.type && !rows && !page.next && html`<span class="soft">Nothing matches the filter.</span>`}
     </div>`;
   }
 }
 
 class Names extends PagedList {
-  render({ open, onOpen, version }, { page, problem, find }) {
+  render({ open, onOpen }, { data: page, find }) {
     return html`<div class="names">
       ${this.filter("a name")}
-      ${problem && html`<p class="problem" role="alert">${problem}</p>`}
+      ${this.renderStatus()}
       ${page && !page.rows.length && html`<p class="soft empty">${find ? "No name matches the filter." : "There is no data yet."}</p>`}
       ${page && html`<${Values} rows=${page.rows} open=${open} onOpen=${onOpen} />`}
-      <${ShardedMaps} version=${version} find=${find} />
+      <${ShardedMaps} find=${find} onOpen=${onOpen} />
     </div>`;
   }
 }
 
-class Value extends PagedList {
-  state = { ...this.state, sent: "", failed: "", confirming: false };
+/** Describes a value for a confirmation, as in "a map with 5,000 entries". */
+function describeValue({ type, entries, has_more: hasMore, text }) {
+  if (!["map", "set", "ormap"].includes(type)) return `the ${type}${text ? ` with the value ${text.slice(0, 80)}` : ""}`;
+  return `the ${type} with ${hasMore ? "over " : ""}${type === "set" ? pluralize(entries, "element") : pluralize(entries, "entry", "entries")}`;
+}
 
-  /** Sends a write request, shows the outcome, and returns whether it succeeded. */
-  send = async (method, path, query, body) => {
-    if (!this.state.page.path.every((step) => step.is_text)) {
-      this.setState({ failed: "The dashboard cannot edit values under a binary key." });
-      return false;
-    }
-    try {
-      await request(method, path, { query, body, headers: { Prefer: "return=minimal" } });
-      this.setState({ sent: `${method} /${decodeURIComponent(buildUrl(path, query)).slice(0, 300)}`, failed: "" });
-      this.load();
-      return true;
-    } catch (problem) {
-      this.setState({ sent: "", failed: problem.message });
-      return false;
-    }
+class Value extends PagedList {
+  editor = new Editor(this);
+
+  getChildContext() {
+    return { editor: this.editor };
+  }
+
+  componentDidUpdate(_, previous) {
+    super.componentDidUpdate();
+    const page = this.state.data;
+    // On a phone, the pane is below the names.
+    if (page && !previous.data) document.querySelector(".value-pane").scrollIntoView({ block: "nearest" });
+    if (page?.entries && !previous.data?.entries) this.props.onExists(page.path[0].place);
+  }
+
+  /** Sends a write, and returns whether it was saved. See `Editor.send`. */
+  send = async (write, prepare) => {
+    if (!this.state.data.path.every((step) => step.is_text)) return this.editor.refuse("The dashboard cannot edit values under a binary key.");
+    const isSaved = await this.editor.send(write, prepare);
+    this.load();
+    return isSaved;
   };
 
   /** Deletes the selected value after confirmation, and then opens its parent. */
-  async drop(path) {
-    if (!this.state.confirming) return this.setState({ confirming: true });
+  async drop({ path }) {
     const [{ key: name }, ...inner] = path;
     const selected = location.hash;
-    const done = inner.length
-      ? await this.send("POST", "v1/ormaps", { name }, JSON.stringify({ path: inner.map((step) => step.key), delete: true }))
-      : await this.send("DELETE", "v1/names", { name });
-    if (done && location.hash === selected) this.props.onOpen(inner.length ? { place: path.at(-2).place } : {});
+    const write = inner.length
+      ? { method: "POST", path: "v1/ormaps", query: { name }, body: JSON.stringify({ path: inner.map((step) => step.key), delete: true }) }
+      : { method: "DELETE", path: "v1/names", query: { name } };
+    const confirm = async () => {
+      // The agent deletes the name in all its types, so the question must name those that it has now.
+      const page = await read("v1/dashboard/data", { place: path.at(-1).place });
+      const values = [page, ...page.namesakes].map(describeValue).join(", and ");
+      return await this.context.confirm("Delete", `This deletes "${path.map((step) => step.key).join(" › ")}" on all members: ${values}.`) && write;
+    };
+    if (await this.send(write, confirm) && location.hash === selected) this.props.onOpen(inner.length ? { place: path.at(-2).place } : {});
   }
 
-  render({ onOpen, others }, { page, problem, sent, failed, confirming }, { canWrite }) {
-    if (problem) return html`<div class="value-pane"><p class="problem" role="alert">${problem}</p></div>`;
-    if (!page) return html`<div class="value-pane"><${Loading} /></div>`;
+  render({ selection, onOpen, others }, { data: page }, { canWrite }) {
+    if (!page) return html`<div class="value-pane">${this.renderStatus()}</div>`;
     const { path, type } = page;
-    return html`<div class="value-pane">
+    if (page.is_sharded && !page.entries) return html`<${ShardedLookup} name=${path[0].key} />`;
+    return html`<div class="value-pane" aria-busy=${this.editor.state === "pending"} onInput=${this.editor.onInput}>
       <header>
         <h3>${path.map((step, index) =>
           index < path.length - 1
             ? html`<button class="link" onClick=${() => onOpen({ place: step.place })}><bdi><${Label} text=${step.key} /></bdi></button> › `
             : html`<bdi><${Label} text=${step.key} /></bdi>`)}
           <span class="soft"> ${type}</span></h3>
-        ${canWrite && page.entries > 0 && html`<button class="quiet danger"
-          onClick=${() => this.drop(path)} onBlur=${() => this.setState({ confirming: false })}>
-          ${confirming ? "Yes, delete everything here" : "Delete"}</button>`}
+        <${Ttl} seconds=${Math.min(page.ttl ?? page.name_ttl, page.name_ttl ?? page.ttl)} />
+        ${!canWrite && html`<b>read-only</b>`}
+        ${canWrite && page.entries > 0 && html`<button class="quiet danger" onClick=${() => this.drop(page)}>Delete</button>`}
       </header>
+      ${this.renderStatus()}
+      ${selection.type && selection.type !== type && html`<p>This name already exists as a ${type}, so it cannot be a ${selection.type}.</p>`}
+      ${page.is_sharded && html`<p>This is not the sharded map of the same name.</p>`}
       <${Operations} page=${page} send=${this.send} others=${others} onOpen=${onOpen}
         filter=${() => this.filter(type === "set" ? "an element" : "a key")} />
-      <p class="result" role="status">
-        ${failed ? html`<span class="problem">${failed}</span>` : sent && html`<span class="soft">Done: </span><code>${sent}</code>`}
-      </p>
+      ${this.editor.render()}
     </div>`;
   }
 }
@@ -187,17 +175,17 @@ function Empty({ live: { application, token } }, { canWrite }) {
 const selectionFromUrl = () => Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
 
 export class Data extends Component {
-  state = { selection: selectionFromUrl() };
+  state = { selection: selectionFromUrl(), existing: "" };
 
   componentDidMount() {
-    window.addEventListener("hashchange", () => this.setState({ selection: selectionFromUrl() }));
+    window.addEventListener("hashchange", () => this.setState({ selection: selectionFromUrl(), existing: "" }));
   }
 
   open = (selection) => {
     location.hash = new URLSearchParams(selection).toString();
   };
 
-  render({ live }, { selection }, { canWrite }) {
+  render({ live }, { selection, existing }, { canWrite }) {
     const isOpen = selection.place || selection.type;
     const others = live.members
       .filter((each) => each.state === "alive" && each.name !== live.name)
@@ -205,10 +193,10 @@ export class Data extends Component {
     return html`<section class="panel data" id="data">
       <header><h2>Data</h2>${canWrite && html`<${NewName} onNew=${this.open} />`}</header>
       <div class="halves">
-        <${Names} selection=${{}} version=${live.version} open=${selection.place} onOpen=${this.open} />
-        ${isOpen
-          ? html`<${Value} key=${JSON.stringify(selection)} selection=${selection} version=${live.version}
-              others=${others} onOpen=${this.open} />`
+        <${Names} selection=${{ keep: existing }} open=${existing || selection.place} onOpen=${this.open} />
+        ${"sharded" in selection ? html`<${ShardedLookup} key=${selection.sharded} name=${selection.sharded} />`
+          : isOpen ? html`<${Value} key=${JSON.stringify(selection)} selection=${selection} others=${others}
+              onOpen=${this.open} onExists=${(place) => this.setState({ existing: place })} />`
           : html`<${Empty} live=${live} />`}
       </div>
     </section>`;

@@ -76,7 +76,7 @@ export function Graph({ me, members, unreached, onOpen }) {
   const longest = Math.max(0, ...others.map((member) => member.name.length));
   const margin = 20 + 9 * Math.min(22, others.length > MAX_LABELS ? 0 : longest); // Space for the labels.
   const halfWidth = OUTER_RADIUS + (crowded ? margin : Math.max(80, margin));
-  const halfHeight = OUTER_RADIUS + (crowded ? margin : 28);
+  const halfHeight = OUTER_RADIUS + (crowded ? margin : 48);
   return html`<svg class="graph" viewBox="${-halfWidth} ${-halfHeight} ${2 * halfWidth} ${2 * halfHeight}" role="group" onKeyDown=${moveFocus}
     aria-label="Round-trip times from ${me} to the other members">
     <defs>
@@ -111,6 +111,7 @@ export function Graph({ me, members, unreached, onOpen }) {
           onOpen(member.name);
         }}>
         <title>${description}</title>
+        <circle class="target" r=${Math.min(INNER_RADIUS / 2, (Math.PI * INNER_RADIUS) / others.length)} />
         <circle class="around" r="11" />
         <g class="status ${member.state}"><${Shape} state=${member.state} /></g>
         ${member === own

@@ -9,7 +9,8 @@ export class Login extends Component {
   async submit(event) {
     event.preventDefault();
     try {
-      await logIn(event.target.token.value.trim());
+      // Chat programs and word processors add quotes and invisible characters, which no token has.
+      await logIn(event.target.token.value.replace(/[^!-~]|["'`]/g, ""));
       this.setState({ problem: "" });
       this.props.onDone();
     } catch (problem) {
@@ -27,7 +28,7 @@ export class Login extends Component {
           <button>Log in</button>
         </div>
         <p class=${problem || reason ? "problem" : "soft"} role="alert">${problem || reason}</p>
-        <p class="soft">An operator can create a token with <code>coterie token new</code>. This browser stores it for 30 days in a cookie that scripts cannot read.</p>
+        <p class="soft">An operator can create a token with <code>coterie token new</code>. This browser keeps it for 30 days, or until you log out.</p>
       </form>
     </main>`;
   }

@@ -1,10 +1,13 @@
 // The members panel (a graph or a table), the member details dialog, and the suspicions panel.
 
-import { read, request } from "./agent.js";
+import { read } from "./agent.js";
+import { Editor } from "./editing.js";
 import { Graph } from "./graph.js";
+import { Loader } from "./loading.js";
 import { Component, Dialog, Loading, StatusIcon, compareNames, pluralize, formatDuration, html, formatRtt, moveFocus, tabStop } from "./page.js";
 
 const MAX_GRAPH_MEMBERS = 60; // Larger clusters default to the table.
+const MAX_PHONE_GRAPH_MEMBERS = 7; // More members would be too close together for a finger.
 const MAX_TABLE_ROWS = 500;
 const STATE_ORDER = ["failed", "suspect", "alive", "left"]; // Most urgent first.
 
@@ -57,7 +60,8 @@ export class Members extends Component {
     const { members, name: me } = live;
     const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
     const matching = members.filter((member) => matches(member, words));
-    const shown = view || (members.length > MAX_GRAPH_MEMBERS ? "table" : "graph");
+    const maxInGraph = matchMedia("(max-width: 720px)").matches ? MAX_PHONE_GRAPH_MEMBERS : MAX_GRAPH_MEMBERS;
+    const shown = view || (members.length > maxInGraph ? "table" : "graph");
     const choice = (value) => html`<button aria-pressed=${shown === value}
       onClick=${() => this.setState({ view: value })}>${value === "graph" ? "Graph" : "Table"}</button>`;
     return html`<section class="panel members" id="members">
@@ -76,31 +80,23 @@ export class Members extends Component {
 }
 
 /** Shows a member's details and its suspicion history. */
-export class MemberDialog extends Component {
-  state = { cases: null, problem: "", confirming: false };
+export class MemberDialog extends Loader {
+  editor = new Editor(this);
+  path = `v1/members/${encodeURIComponent(this.props.member.name)}`;
 
-  async componentDidMount() {
-    try {
-      const { cases } = await read(`v1/members/${encodeURIComponent(this.props.member.name)}/why`);
-      this.setState({ cases });
-    } catch (problem) {
-      this.setState({ cases: [], problem: problem.message });
-    }
+  async fetch() {
+    return (await read(`${this.path}/why`)).cases;
   }
 
   async forceLeave() {
-    if (!this.state.confirming) return this.setState({ confirming: true });
-    const { member, onClose } = this.props;
-    try {
-      await request("POST", `v1/members/${encodeURIComponent(member.name)}/force-leave`);
-      onClose();
-    } catch (problem) {
-      this.setState({ problem: problem.message });
-    }
+    const what = `This removes 1 member, ${this.props.member.name}, from the cluster. Do this only if it has stopped
+      permanently. If it is merely cut off, its bounded-counter rights can be spent twice.`;
+    const confirm = async (write) => await this.context.confirm("Force leave", what) && write;
+    if (await this.editor.send({ method: "POST", path: `${this.path}/force-leave` }, confirm)) this.props.onClose();
   }
 
-  render({ member, onClose }, { cases, problem, confirming }, { isAdmin }) {
-    const canForceLeave = isAdmin && (member.state === "suspect" || member.state === "failed");
+  render({ member, onClose }, { data: cases }, { isAdmin }) {
+    const isUnreachable = member.state === "suspect" || member.state === "failed";
     const facts = [
       ["state", html`<${StatusIcon} state=${member.state} /> ${member.state}`],
       ["address", member.address],
@@ -110,19 +106,14 @@ export class MemberDialog extends Component {
       ...Object.entries(member.tags).map(([key, value]) => [`tag ${key}`, value]),
     ];
     return html`<${Dialog} title=${member.name} onClose=${onClose}>
+      ${this.renderStatus()}
       <dl>${facts.map(([term, fact]) => html`<dt key=${term}>${term}</dt><dd>${fact}</dd>`)}</dl>
       <h3>Suspicions</h3>
-      ${!cases && html`<${Loading} />`}
       ${cases?.length === 0 && html`<p class="soft">No suspicions recorded.</p>`}
       <ul class="plain">${cases?.map((each) => html`<li>${each.words}</li>`)}</ul>
-      ${problem && html`<p class="problem" role="alert">${problem}</p>`}
-      ${canForceLeave && html`<footer>
-        <button class="danger" onClick=${() => this.forceLeave()}
-          onBlur=${() => this.setState({ confirming: false })}>
-          ${confirming ? `Yes, ${member.name} will not return` : "Force leave"}
-        </button>
-        <span class="soft">Use this only if the member has stopped permanently. If it is merely cut off,
-          its bounded-counter rights can be spent twice.</span>
+      ${isUnreachable && html`<footer>
+        ${isAdmin ? html`<button class="danger" onClick=${() => this.forceLeave()}>Force leave</button>${this.editor.render()}`
+          : html`<span class="soft">Forcing a member to leave requires an admin token.</span>`}
       </footer>`}
     <//>`;
   }

@@ -61,11 +61,15 @@ export function StatusIcon({ state }) {
 /** The placeholder for content that has been requested and has not arrived. */
 export const Loading = () => html`<p class="soft loading" role="status">Loading…</p>`;
 
-/** Quotes a word for a POSIX shell, if necessary. */
+/** Shows the remaining time to live, if there is one. */
+export const Ttl = ({ seconds }) => seconds > 0 && html`<time class="ttl">expires in ${formatDuration(seconds)}</time>`;
+
 /** Whether the reader's shell is probably PowerShell. */
 const isWindows = navigator.platform.startsWith("Win");
 
 const escapedQuote = isWindows ? "''" : `'"'"'`;
+
+/** Quotes a word for the reader's shell, if necessary. */
 const shellQuote = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", escapedQuote)}'`);
 
 /** Formats the shell line that sets an environment variable. */
@@ -112,11 +116,28 @@ export function moveFocus(event) {
   const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
   if (!step || event.target.matches("input, textarea, select")) return;
   const rows = [...event.currentTarget.querySelectorAll("[data-row]")];
-  const next = rows[rows.indexOf(event.target.closest("[data-row]")) + step];
+  const current = event.target.closest("[data-row]") ?? event.target.closest("li")?.querySelector("[data-row]");
+  const next = rows[rows.indexOf(current) + step];
   if (next) {
     event.preventDefault();
     next.focus();
   }
+}
+
+/** Moves the focus to the nearest control whenever the focused element is removed. Otherwise the
+ * next keys would run shortcuts. */
+export function keepFocus() {
+  let nearest = [];
+  document.addEventListener("pointerdown", () => (nearest = []));
+  document.addEventListener("focusin", ({ target }) => {
+    const row = target.closest("li");
+    nearest = [target, row, row?.nextElementSibling, row?.previousElementSibling, target.closest(".value-pane"), target.closest(".halves")];
+  });
+  new MutationObserver(() => {
+    if (document.activeElement !== document.body || nearest[0]?.isConnected !== false) return;
+    const area = nearest.find((element) => element?.isConnected);
+    (area?.querySelector("textarea, input, [data-row]") ?? area)?.focus({ preventScroll: true });
+  }).observe(document.body, { childList: true, subtree: true });
 }
 
 /** Clears a form that still contains the `submitted` fields. Returns whether it cleared the form. */

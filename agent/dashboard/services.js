@@ -1,7 +1,8 @@
 // The services panel, which is hidden if there are no services, and the service details dialog.
 
 import { read } from "./agent.js";
-import { Component, Dialog, Loading, StatusIcon, html, moveFocus, tabStop } from "./page.js";
+import { Loader } from "./loading.js";
+import { Dialog, StatusIcon, html, moveFocus, tabStop } from "./page.js";
 
 const STATUS_ICONS = { passing: "alive", warning: "suspect", critical: "failed" };
 
@@ -35,21 +36,15 @@ export function Services({ services, onOpen }) {
   </section>`;
 }
 
-export class ServiceDialog extends Component {
-  state = { instances: null, problem: "" };
-
-  async componentDidMount() {
-    try {
-      this.setState(await read("v1/services", { name: this.props.name }));
-    } catch (problem) {
-      this.setState({ problem: problem.message });
-    }
+export class ServiceDialog extends Loader {
+  async fetch() {
+    return (await read("v1/services", { name: this.props.name })).instances;
   }
 
-  render({ name, onClose }, { instances, problem }) {
+  render({ name, onClose }, { data: instances }) {
     return html`<${Dialog} title=${name} onClose=${onClose}>
-      ${problem && html`<p class="problem" role="alert">${problem}</p>`}
-      ${!instances && !problem && html`<${Loading} />`}
+      ${this.renderStatus()}
+      ${instances?.length === 0 && html`<p class="soft">This service has no instances.</p>`}
       <ul class="plain">
         ${instances?.map(
           (each) => html`<li key=${each.member + each.id}>

@@ -1,9 +1,9 @@
-// The health and names of the sharded maps. Their entries are spread over the members and are not browsed.
+// The health and names of the sharded maps. Their entries are spread over the members, so they are only looked up.
 
-import { read } from "./agent.js";
-import { Component, Label, StatusIcon, formatBytes, html, pluralize } from "./page.js";
+import { read, request } from "./agent.js";
+import { Loader } from "./loading.js";
+import { Label, StatusIcon, formatBytes, html, moveFocus, pluralize, tabStop } from "./page.js";
 
-const RELOAD_DELAY_MS = 2000; // Limits reloads while the data keeps changing.
 const MAX_NAMES = 100;
 
 /** Shows whether the cluster's shards have their replicas, and how much this member stores. */
@@ -17,39 +17,65 @@ export function ShardHealth({ problems, unreachable, copies, held, bytes, moving
   </section>`;
 }
 
-export class ShardedMaps extends Component {
-  state = { names: [] };
-
-  componentDidMount() {
-    this.load();
+export class ShardedMaps extends Loader {
+  async fetch() {
+    return Object.keys((await read("v1/sharded")).names);
   }
 
-  componentDidUpdate(previous) {
-    if (previous.version !== this.props.version) this.timer ??= setTimeout(() => this.load(), RELOAD_DELAY_MS);
-  }
-
-  componentWillUnmount() {
-    clearTimeout(this.timer);
-  }
-
-  async load() {
-    this.timer = null;
-    try {
-      this.setState({ names: Object.keys((await read("v1/sharded")).names) });
-    } catch {
-      // Keep the previous names. The list of replicated values reports the problem.
-    }
-  }
-
-  render({ find }, state) {
-    const names = state.names.filter((name) => name.toLowerCase().includes(find.toLowerCase()));
+  // The list of replicated values, just above, reports any problem.
+  render({ find, onOpen }, { data }) {
+    const names = (data ?? []).filter((name) => name.toLowerCase().includes(find.toLowerCase()));
     if (!names.length) return null;
     return html`<div class="sharded">
       <h3>Sharded maps</h3>
-      <ul class="rows scroll" tabindex="0" aria-label="Sharded maps">
-        ${names.slice(0, MAX_NAMES).map((name) => html`<li key=${name}><bdi><${Label} text=${name} /></bdi></li>`)}
+      <ul class="rows scroll values" aria-label="Sharded maps" onKeyDown=${moveFocus}>
+        ${names.slice(0, MAX_NAMES).map((name, index) => html`<li key=${name}>
+          <button data-row tabindex=${tabStop(index)} onClick=${() => onOpen({ sharded: name })}><bdi><${Label} text=${name} /></bdi></button>
+        </li>`)}
         ${names.length > MAX_NAMES && html`<li class="soft">and ${names.length - MAX_NAMES} more</li>`}
       </ul>
+    </div>`;
+  }
+}
+
+/** Shows the value of one key of a sharded map. */
+export class ShardedLookup extends Loader {
+  async fetch() {
+    const { key } = this.state;
+    if (key === undefined) return {};
+    const segments = [this.props.name, key];
+    if (segments.some((text) => /^\.{0,2}$/.test(text))) throw new Error("a browser cannot request this name or key");
+    try {
+      const body = await request("GET", `v1/sharded/${segments.map(encodeURIComponent).join("/")}`);
+      // Parsing the body would round large integers.
+      return { key, text: body.slice('{"value":'.length, -1) };
+    } catch (problem) {
+      if (problem.status !== 404) throw problem;
+      return { key, text: null };
+    }
+  }
+
+  componentDidMount() {
+    super.componentDidMount();
+    document.querySelector(".value-pane").scrollIntoView({ block: "nearest" });
+  }
+
+  lookUp(event) {
+    event.preventDefault();
+    this.cancel();
+    this.setState({ key: event.target.key.value, data: null, problem: "" }, () => this.load());
+  }
+
+  render({ name }, { data }) {
+    return html`<div class="value-pane">
+      <header><h3><bdi><${Label} text=${name} /></bdi><span class="soft"> sharded map</span></h3></header>
+      <form class="line" onSubmit=${(event) => this.lookUp(event)}>
+        <input name="key" required placeholder="key" aria-label="Key" /><button>Look up</button>
+      </form>
+      ${this.renderStatus()}
+      ${data?.text === null && html`<p class="soft">There is no entry with the key <${Label} text=${data.key} />.</p>`}
+      ${data?.text && html`<pre class="text">${data.text}</pre>`}
+      <p class="soft">To list or change the entries, use <code>coterie sharded</code>.</p>
     </div>`;
   }
 }

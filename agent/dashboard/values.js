@@ -1,6 +1,6 @@
 // A list of values that shows the name, type and a preview of each.
 
-import { Label, pluralize, html, moveFocus, tabStop } from "./page.js";
+import { Label, Ttl, pluralize, html, moveFocus, tabStop } from "./page.js";
 
 const preview = (row) => row.text ?? `${row.has_more ? "over " : ""}${pluralize(row.entries, "entry", "entries")}`;
 
@@ -9,7 +9,7 @@ export function Values({ rows, open, onOpen }) {
     ${rows.map(
       (row, index) => html`<li key=${row.place}>
         <button data-row tabindex=${tabStop(index)} aria-current=${row.place === open} onClick=${() => onOpen({ place: row.place })}>
-          <bdi><${Label} text=${row.key} /></bdi> <span class="soft">${row.type}</span> <span class="value">${preview(row)}</span>
+          <bdi><${Label} text=${row.key} /></bdi> <span class="soft">${row.type}</span> <${Ttl} seconds=${row.ttl} /> <span class="value">${preview(row)}</span>
         </button>
       </li>`,
     )}

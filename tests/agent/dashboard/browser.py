@@ -162,6 +162,16 @@ class Tab:
 
         until(hit, 20)
 
+    def double_click(self, selector, text=""):
+        """Click an element, and click the same point again once the page has reacted."""
+        self.value("addEventListener('click', (e) => window.point = [e.clientX, e.clientY], true)")
+        self.click(selector, text)
+        x, y = self.value("new Promise((done) => setTimeout(done, 150, window.point))")
+        for kind in ("mousePressed", "mouseReleased"):
+            self.command(
+                "Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=2
+            )
+
     def write(self, text):
         """Type `text` into the focused element."""
         self.command("Input.insertText", text=text)

@@ -78,7 +78,7 @@ async def test_long_value_is_truncated_in_list_and_readable_in_full(fetch):
     assert (row["text"], row["cut_from"]) == (value[: browsing.MAX_PREVIEW_CHARS], 5002)
     place = page["path"][0]["place"]
     status, full = await fetch("GET", "/v1/dashboard/text", place=place, start=row["start"])
-    assert (status, full) == (200, {"text": value})
+    assert (status, full) == (200, {"text": value, "etag": row["etag"]})
     await fetch("DELETE", "/v1/maps/m/long")
     assert (await fetch("GET", "/v1/dashboard/text", place=place, start=row["start"]))[0] == 404
 

@@ -14,6 +14,7 @@ from coterie.agent.access.tokens import generate_token
 from tests.agent.access.certificates import make_ca, make_cert
 from tests.agent.dashboard.browser import needs_browser
 from tests.agent.http.served import served
+from tests.waiting import until
 
 
 @pytest.fixture
@@ -55,55 +56,24 @@ def fetch(address, method, target, **headers):
     return response.status, response.headers["set-cookie"], body
 
 
-async def test_login_cookie_is_accepted_only_from_same_origin(tokens):
+async def test_cookie_of_0_13_is_expired_and_never_accepted(tokens):
     file, ops, _ = tokens
     async with served(http_tokens=file) as address:
 
         def check():
-            port = address.rpartition(":")[2]
-            assert fetch(address, "POST", "/v1/login")[0] == 401
-            assert fetch(address, "POST", "/v1/login", Authorization="Bearer x")[0] == 401
-            status, cookie, _ = fetch(address, "POST", "/v1/login", Authorization=f"Bearer {ops}")
-            assert status == 200
-            sent, *attributes = cookie.split("; ")
-            assert sent == f"coterie-token-{port}={ops}"
-            assert set(attributes) == {"HttpOnly", "SameSite=strict", "Max-Age=2592000"}
-            secure = {"Authorization": f"Bearer {ops}", "Sec_Fetch_Site": "same-origin"}
-            cookie = fetch(address, "POST", "/v1/login", Origin="https://db-1", **secure)[1]
-            assert "Secure" in cookie
+            name = f"coterie-token-{address.rpartition(':')[2]}"
+            own_page = {"Cookie": f"{name}={ops}", "Sec_Fetch_Site": "same-origin"}
+            assert fetch(address, "GET", "/v1/members", **own_page)[0] == 401
+            _, cookie, _ = fetch(address, "DELETE", "/v1/login", **own_page)
+            assert cookie.startswith(f'{name}=""; Max-Age=0')
 
-            get = partial(fetch, address, "GET", "/v1/members", Cookie=sent)
+            get = partial(fetch, address, "GET", "/v1/members", Authorization=f"Bearer {ops}")
             assert get(Sec_Fetch_Site="same-origin")[0] == 200
-            assert get(Referer=f"http://{address}/")[0] == 200
-            assert get()[0] == get(Sec_Fetch_Site="none")[0] == 401
-            assert get(Referer="http://127.0.0.1:3000/")[0] == 401
             for site in "same-site", "cross-site":
                 assert get(Sec_Fetch_Site=site)[0] == 403
-                assert get(Sec_Fetch_Site=site, Sec_Fetch_Mode="navigate")[0] == 401
             assert get(Origin="http://127.0.0.1:3000")[0] == 403
 
-            login = "/v1/login"
-            logout_cookie = fetch(
-                address, "DELETE", login, Cookie=sent, Sec_Fetch_Site="same-origin"
-            )[1]
-            assert logout_cookie.startswith(f'coterie-token-{port}=""; ')
-            assert "Max-Age=0" in logout_cookie
-
         await trio.to_thread.run_sync(check)
-
-
-async def test_login_cookie_is_found_among_separate_http2_cookie_headers(tokens):
-    file, ops, _ = tokens
-    async with served(http_tokens=file) as address:
-        port = address.rpartition(":")[2]
-        command = ["curl", "-sS", "--noproxy", "*", "--max-time", "20", "--http2-prior-knowledge"]
-        for sent in ("theme=dark", f"coterie-token-{port}={ops}", "Sec-Fetch-Site: same-origin"):
-            command += ["-H", sent if ": " in sent else f"Cookie: {sent}"]
-        run = partial(
-            subprocess.run, [*command, f"http://{address}/v1/members"], capture_output=True
-        )
-        done = await trio.to_thread.run_sync(run)
-        assert json.loads(done.stdout)["members"]
 
 
 async def test_only_static_files_are_served_without_token(tokens):
@@ -136,18 +106,19 @@ async def test_login_persists_until_logout_or_revocation(chromium, tokens):
             for token, expected in (
                 ("nonsense", "the agent does not know this token"),
                 (screen, "limited to names starting with 'shop/'"),
-                (ops, "agent is the only member"),
+                (f"\u201c{ops}\u200b\u201d", "agent is the only member"),
             ):
                 tab.click("#token")
                 tab.value("document.querySelector('#token').select()")
                 tab.write(token)
                 tab.press("Enter", 13)
                 tab.wait_for_text(expected)
-            assert tab.value("document.cookie") == ""
+            assert tab.command("Network.getCookies", urls=[f"{url}/v1/x"])["cookies"] == []
             second_tab = chromium.open(url)
             second_tab.wait_for_text("agent is the only member", "h1")
             second_tab.click("button", "Log out (ops)")
             second_tab.wait_for_text("This agent requires a token")
+            tab.wait_for_text("This agent requires a token")
             second_tab.click("#token")
             second_tab.write(ops)
             second_tab.press("Enter", 13)
@@ -187,9 +158,60 @@ async def test_dashboard_works_over_https(chromium, tokens, tmp_path):
         await trio.to_thread.run_sync(check)
 
 
+NGINX_SETTINGS = """
+daemon off; master_process off; pid pid; error_log stderr; events {{}}
+http {{
+    access_log off;
+    client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .;
+    scgi_temp_path .;
+    server {{
+        listen 127.0.0.1:{port} ssl;
+        ssl_certificate {cert.cert}; ssl_certificate_key {cert.key};
+        location /coterie/ {{ proxy_pass http://{agent}/; proxy_http_version 1.1; }}
+    }}
+}}
+"""
+
+
+@needs_browser
+@pytest.mark.needs("nginx")
+async def test_login_over_tls_behind_a_proxy(chromium, tokens, tmp_path, port):
+    file, ops, _ = tokens
+    cert = make_cert(make_ca(tmp_path), "server")
+
+    def check(proxy):
+        until((tmp_path / "pid").exists)
+        tab = chromium.open("about:blank")
+        tab.command("Security.setIgnoreCertificateErrors", ignore=True)
+        tab.command("Page.navigate", url=f"https://127.0.0.1:{port}/coterie/#name=n&type=counter")
+        tab.click("#token")
+        tab.write(ops)
+        tab.press("Enter", 13)
+        tab.click(".value-pane button", "Add")
+        tab.wait_for_text("1", ".value-pane output")
+        # The logout needs no agent.
+        proxy.terminate()
+        tab.wait_for_text("not responding", ".offline")
+        tab.click("button", "Log out")
+        tab.wait_for_text("This agent requires a token")
+        assert tab.value("localStorage.length") == 0
+        tab.close()
+
+    def check_behind_proxy(agent):
+        (tmp_path / "conf").write_text(NGINX_SETTINGS.format(port=port, cert=cert, agent=agent))
+        with subprocess.Popen(["nginx", "-p", tmp_path, "-c", "conf", "-e", "stderr"]) as proxy:
+            try:
+                check(proxy)
+            finally:
+                proxy.kill()
+
+    async with served(http_tokens=file) as address:
+        await trio.to_thread.run_sync(check_behind_proxy, address)
+
+
 @needs_browser
 async def test_foreign_page_cannot_read_or_write(chromium, tokens, foreign_page):
-    """Try both an agent without tokens and an agent for which the browser has a login cookie."""
+    """Try both an agent without tokens and an agent for which the browser has a login."""
     attack = """(async (agent) => {
         const body = '{"increment": 1}', url = `${agent}/v1/counters/n`;
         const read = await fetch(`${agent}/v1/status`, {credentials: "include"}).catch(() => "no");
@@ -214,7 +236,8 @@ async def test_foreign_page_cannot_read_or_write(chromium, tokens, foreign_page)
                 dashboard.wait_for_text("agent is the only member", "h1")
                 tab.wait_for_text("", "title")
                 assert tab.value(f"{attack}('http://{address}')")
-                value = "fetch('v1/counters/n').then((answer) => answer.text())"
+                options = json.dumps({"headers": {"Authorization": f"Bearer {tokens[1]}"}})
+                value = f"fetch('v1/counters/n', {options}).then((answer) => answer.text())"
                 assert dashboard.value(value) == '{"value":0}'
                 tab.close()
                 dashboard.close()

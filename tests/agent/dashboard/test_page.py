@@ -109,7 +109,7 @@ def test_slow_delete_does_not_close_another_value(tab, agents):
     open_new(tab, "slow delete", "set")
     with delayed_write(tab):
         tab.click(".value-pane header button", "Delete")
-        tab.click(".value-pane header button", "Yes, delete")
+        tab.click("dialog button", "Yes, delete")
         open_new(tab, "another", "set")
     assert "another" in tab.value("location.hash")
 
@@ -222,6 +222,7 @@ def test_edits_replicate_to_other_agents(tab, agents):
     tab.wait_for_text("POST /v1/counters?name=visits", ".result")
     until(lambda: other.get("v1", "counters", "visits")["value"] in (112, 121))
     tab.click(".value-pane button", "Reset")
+    tab.click("dialog button", "Yes")
     until(lambda: other.get("v1", "counters", "visits")["value"] == 0)
 
     open_new(tab, "online", "set")
@@ -232,6 +233,7 @@ def test_edits_replicate_to_other_agents(tab, agents):
         tab.wait_for_text(name, ".value-pane ul")
         until(lambda: field_value(tab, ".value-pane [name=element]") == "")
     tab.click(".value-pane li button[aria-label='Remove alice']")
+    tab.click("dialog button", "Yes")
     until(lambda: other.get("v1", "sets", "online")["value"] == ["bob"])
 
     open_new(tab, "config", "map")
@@ -256,7 +258,7 @@ def test_edits_replicate_to_other_agents(tab, agents):
         tab.wait_for_text("Invalid JSON" if value[-1] != "}" else "Done", ".value-pane")
     until(lambda: other.get("v1", "maps", "config")["value"]["theme"] == {"night": True})
     tab.click(".value-pane header button", "Delete")
-    tab.click(".value-pane header button", "Yes, delete")
+    tab.click("dialog button", "Yes, delete")
     until(lambda: "config" not in other.get("v1", "names")["names"])
 
 
@@ -283,6 +285,7 @@ def test_user_data_is_not_interpreted_as_html(tab, agents):
     assert tab.value("document.querySelectorAll('script, img, i[src], main b b').length") == 2
     assert tab.value("document.title") == "web-1 · coterie"
     tab.click(".entry button[aria-label^='Delete <script>']")
+    tab.click("dialog button", "Yes")
     until(lambda: list(client.get("v1", "maps", HOSTILE)["value"]) == [long])
 
 
@@ -325,6 +328,7 @@ def test_existing_name_opens_with_its_actual_type(tab, agents):
     agents[0].client.request("POST", "v1", "bounded", "seats", body='{"increment": 3}')
     open_new(tab, "seats", "set")
     tab.wait_for_text("seats bounded", ".value-pane h3")
+    tab.wait_for_text("already exists as a bounded", ".value-pane")
     options = "[...document.querySelectorAll('.value-pane [name=to] option')]"
     assert tab.value(f"{options}.map((each) => each.text)") == ["web-2", "web-10"]
 
@@ -387,7 +391,7 @@ def test_killed_agent_is_shown_as_failed_and_can_be_forced_to_leave(tab, agents)
     tab.click("dialog button", "×")
     tab.click(".graph .member text", "web-10")
     tab.click("dialog button", "Force leave")
-    tab.click("dialog button", "Yes, web-10 will not return")
+    tab.click("dialog button", "Yes, force leave")
     tab.wait_for_text("Both members are alive", "h1")
 
 
@@ -507,6 +511,7 @@ def test_every_data_type_can_be_edited(tab, agents, console_errors):
     tab.press("Enter", 13)
     wait_for_value({"roles": ["admin"]}, "ormaps", "user")
     tab.click(".value-pane li button", "Remove")
+    tab.click("dialog button", "Yes")
     tab.wait_for_text("POST /v1/ormaps?name=user", ".result")
     wait_for_value({}, "ormaps", "user")
     tab.click(".value-pane h3 button", "user")
