@@ -24,7 +24,7 @@ from typing import NamedTuple
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.core.fragment import PAYLOAD, Entry, Fragment, Payload, dots, union
 from coterie.crdt.core.keys import decode_key
-from coterie.crdt.core.values import DELETED, expiry_of, pack, packable
+from coterie.crdt.core.values import DELETED, expiry_of, pack, pack_payload
 from coterie.crdt.maintenance.backup_join import BackupJoin
 from coterie.crdt.maintenance.rewrite import Content, is_same
 from coterie.crdt.types.shard import Shard, is_visible
@@ -58,7 +58,7 @@ class ShardPlan(NamedTuple):
         leaves = () if self.merged is None else self.merged.entries.items()
         merged = sum(len(key) + len(pack(entry[0][PAYLOAD])) for key, entry in leaves)
         return merged + sum(
-            len(write.key) + len(pack(packable(write.payload))) for write in self.writes
+            len(write.key) + len(pack_payload(write.payload)) for write in self.writes
         )
 
 
