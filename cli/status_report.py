@@ -45,7 +45,7 @@ AGENT_LABELS = {
 
 AGREEMENT_LABELS = {
     "converged": Label("live members agree on data and membership"),
-    "unsent_writes": Label("writes that no other member has"),
+    "unsent_writes": Label("not on any other member", "write"),
     "digest": Label("hash of unsharded data without a TTL"),
 }
 

@@ -76,7 +76,8 @@ def test_model_with_default_options_needs_a_release_before_a_field_is_added():
     turns = [(recipe.OldAccount, "credit", add(10)), (first, "credit", add(1))]
     assert write_in_turn({"credit": 0}, *turns * 2) == {"credit": 22}
     turns = [(recipe.NewAccount, "currency", add("!")), (first, "credit", add(1))]
-    assert write_in_turn({"credit": 0}, *turns) == {"credit": 1}
+    with pytest.raises(ValueError, match="would erase"):
+        write_in_turn({"credit": 0}, *turns)
 
 
 @pytest.mark.parametrize("old_model", [DEFAULT_OLD_MODEL, OLD_MODEL])
@@ -149,7 +150,7 @@ def test_parse_reads_the_stored_form_of_strict_and_aliased_fields():
     ("old", "new", "expected"),
     [
         ("", "", "3 passed"),
-        (OLD_MODEL, DEFAULT_OLD_MODEL, "assert (90, 3) == (90, 6)"),
+        (OLD_MODEL, DEFAULT_OLD_MODEL, "would erase the stored fields"),
         (SERIALIZATION_ALIAS, "", "does not fit OldAccount"),
     ],
     ids=["as written", "erased field", "unreadable entry"],

@@ -81,7 +81,7 @@ export class Events extends Component {
     const topic = form.topic.value;
     const payload = form.payload.value;
     const body = JSON.stringify(payload ? { topic, payload } : { topic });
-    if (await this.editor.send({ method: "POST", path: "v1/broadcast", body })) resetIfUnchanged(form, { topic, payload });
+    if (await this.editor.send({ method: "POST", path: "v1/broadcast", body, isAdditive: true })) resetIfUnchanged(form, { topic, payload });
   }
 
   render({ events }, { filter, frozen }, { canWrite }) {

@@ -20,7 +20,7 @@ const HISTORY_LENGTH = 60; // The number of polls in the convergence chart.
 const POLL_INTERVAL_MS = 5000; // For data that the agent must fetch from other members.
 
 const INITIAL_STATE = {
-  live: null, lost: false, login: null, dialog: "", member: "", service: "", topic: null, question: null,
+  live: null, lost: false, login: null, dialog: "", member: "", service: "", topic: null, question: null, notice: "",
   agreement: null, history: [], cases: null, unreached: [], events: [], services: [], caches: [],
   coordination: { presence: [], leaders: [], limits: [] },
 };
@@ -32,8 +32,10 @@ class App extends Component {
   /** Tells all components what the user may do, so that they offer no action that would be rejected. */
   getChildContext() {
     const scope = this.state.live?.scope;
-    return { canWrite: scope === "write" || scope === "admin", isAdmin: scope === "admin", isLost: this.state.lost, confirm: this.confirm };
+    return { canWrite: scope === "write" || scope === "admin", isAdmin: scope === "admin", isLost: this.state.lost, confirm: this.confirm, notify: this.notify };
   }
+
+  notify = (notice) => this.setState({ notice });
 
   /** Asks before a destructive `action`, and returns the answer. See `Confirmation`. */
   confirm = (action, what) => new Promise((resolve) => {
@@ -116,7 +118,7 @@ class App extends Component {
   /** Fetches the statistics of the caches. Reads change them without changing the data. */
   pollCaches = coalesced(async () => this.setState({ caches: (await read("v1/caches")).caches }));
 
-  render(_, { live, lost, login, dialog, member, service, topic, question, agreement, coordination, history, cases, unreached, events, services, caches }) {
+  render(_, { live, lost, login, dialog, member, service, topic, question, notice, agreement, coordination, history, cases, unreached, events, services, caches }) {
     if (login !== null) return html`<${Login} reason=${login} onDone=${() => this.live.start()} />`;
     if (!live) return html`<main class="login">${lost ? html`<p class="soft">The agent is not responding.</p>` : html`<${Loading} />`}</main>`;
     const onOpen = (name) => this.setState({ member: name });
@@ -124,6 +126,7 @@ class App extends Component {
     const selected = live.members.find((each) => each.name === member);
     return html`<div class="page ${lost ? "lost" : ""}">
       ${lost && html`<p class="offline" role="alert">The agent is not responding, so this page is out of date. Reconnecting…</p>`}
+      ${notice && html`<p class="offline" role="alert">${notice} <button class="link" onClick=${() => this.notify("")}>Dismiss</button></p>`}
       <${Header} live=${live} agreement=${agreement} unreached=${unreached} services=${services} lost=${lost}
         onKey=${this.handleShortcut} onLogOut=${() => (logOut(), this.endLogin())} />
       <${LossNotice} losses=${live.losses} application=${live.application} />

@@ -1,7 +1,7 @@
 // The data browser: a paged list of names, and the contents of the selected name.
 
 import { read } from "./agent.js";
-import { Editor } from "./editing.js";
+import { Editor, confirmingCurrent } from "./editing.js";
 import { Loader } from "./loading.js";
 import { Operations } from "./operations.js";
 import { Component, Label, Loading, Ttl, compareNames, formatCommand, formatVariable, html, pluralize } from "./page.js";
@@ -73,8 +73,12 @@ function describeValue({ type, entries, has_more: hasMore, text }) {
   return `the ${type} with ${hasMore ? "over " : ""}${type === "set" ? pluralize(entries, "element") : pluralize(entries, "entry", "entries")}`;
 }
 
+const contentOf = ({ entries, text, rows }) => JSON.stringify([entries, text, rows?.map((row) => [row.key, row.text])]);
+
 class Value extends PagedList {
   editor = new Editor(this);
+  /** The rows of a map in which the user has typed. They stay on the page until they are closed. */
+  drafts = new Map();
 
   getChildContext() {
     return { editor: this.editor };
@@ -86,6 +90,12 @@ class Value extends PagedList {
     // On a phone, the pane is below the names.
     if (page && !previous.data) document.querySelector(".value-pane").scrollIntoView({ block: "nearest" });
     if (page?.entries && !previous.data?.entries) this.props.onExists(page.path[0].place);
+    if (previous.data && contentOf(page) !== contentOf(previous.data)) this.editor.noteChanges(page.path[0].key, 1);
+  }
+
+  componentWillUnmount() {
+    super.componentWillUnmount();
+    this.editor.noteChanges(this.state.data?.path[0].key, Infinity);
   }
 
   /** Sends a write, and returns whether it was saved. See `Editor.send`. */
@@ -103,12 +113,9 @@ class Value extends PagedList {
     const write = inner.length
       ? { method: "POST", path: "v1/ormaps", query: { name }, body: JSON.stringify({ path: inner.map((step) => step.key), delete: true }) }
       : { method: "DELETE", path: "v1/names", query: { name } };
-    const confirm = async () => {
-      // The agent deletes the name in all its types, so the question must name those that it has now.
-      const page = await read("v1/dashboard/data", { place: path.at(-1).place });
-      const values = [page, ...page.namesakes].map(describeValue).join(", and ");
-      return await this.context.confirm("Delete", `This deletes "${path.map((step) => step.key).join(" › ")}" on all members: ${values}.`) && write;
-    };
+    // The agent deletes the name in all its types.
+    const describe = (page) => `This deletes "${path.map((step) => step.key).join(" › ")}" on all members: ${[page, ...page.namesakes].map(describeValue).join(", and ")}.`;
+    const confirm = confirmingCurrent(this.context.confirm, "Delete", { path }, describe);
     if (await this.send(write, confirm) && location.hash === selected) this.props.onOpen(inner.length ? { place: path.at(-2).place } : {});
   }
 
@@ -130,7 +137,7 @@ class Value extends PagedList {
       ${this.renderStatus()}
       ${selection.type && selection.type !== type && html`<p>This name already exists as a ${type}, so it cannot be a ${selection.type}.</p>`}
       ${page.is_sharded && html`<p>This is not the sharded map of the same name.</p>`}
-      <${Operations} page=${page} send=${this.send} others=${others} onOpen=${onOpen}
+      <${Operations} page=${page} send=${this.send} drafts=${this.drafts} others=${others} onOpen=${onOpen}
         filter=${() => this.filter(type === "set" ? "an element" : "a key")} />
       ${this.editor.render()}
     </div>`;

@@ -1,7 +1,7 @@
 // The members panel (a graph or a table), the member details dialog, and the suspicions panel.
 
 import { read } from "./agent.js";
-import { Editor } from "./editing.js";
+import { Editor, confirming } from "./editing.js";
 import { Graph } from "./graph.js";
 import { Loader } from "./loading.js";
 import { Component, Dialog, Loading, StatusIcon, compareNames, pluralize, formatDuration, html, formatRtt, moveFocus, tabStop } from "./page.js";
@@ -91,7 +91,7 @@ export class MemberDialog extends Loader {
   async forceLeave() {
     const what = `This removes 1 member, ${this.props.member.name}, from the cluster. Do this only if it has stopped
       permanently. If it is merely cut off, its bounded-counter rights can be spent twice.`;
-    const confirm = async (write) => await this.context.confirm("Force leave", what) && write;
+    const confirm = confirming(this.context.confirm, "Force leave", what);
     if (await this.editor.send({ method: "POST", path: `${this.path}/force-leave` }, confirm)) this.props.onClose();
   }
 

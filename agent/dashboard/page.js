@@ -128,7 +128,7 @@ export function moveFocus(event) {
  * next keys would run shortcuts. */
 export function keepFocus() {
   let nearest = [];
-  document.addEventListener("pointerdown", () => (nearest = []));
+  document.addEventListener("pointerdown", ({ target }) => target !== document.activeElement && (nearest = []));
   document.addEventListener("focusin", ({ target }) => {
     const row = target.closest("li");
     nearest = [target, row, row?.nextElementSibling, row?.previousElementSibling, target.closest(".value-pane"), target.closest(".halves")];

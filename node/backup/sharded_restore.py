@@ -27,11 +27,11 @@ from coterie.gossip.restore.options import RestoreOptions
 from coterie.gossip.restore.provenance import Provenance
 from coterie.gossip.restore.report import Tally
 from coterie.gossip.restore.sharded import ShardPlan, ShardPlanner, ShardWrite
+from coterie.gossip.sharding import shard_numbers
 from coterie.gossip.sharding.names import MAP_PREFIX_BYTES, map_prefix
 from coterie.gossip.sharding.operations import Operation
 from coterie.gossip.sharding.placement import union
 from coterie.gossip.sharding.requests import Cancel
-from coterie.gossip.sharding.shard_numbers import SHARDS
 from coterie.gossip.sharding.snapshot_format import decode_snapshot, empty_snapshot
 from coterie.gossip.sharding.snapshots import ReplicaState
 from coterie.gossip.sharding.transfers import MAX_TRANSFER_BYTES, MAX_TRANSFER_SHARDS
@@ -128,7 +128,9 @@ class ShardRestore:
         elif (self._positions or self._options.rollback) and self._has_live_maps:
             # The other shards were empty, but may have got entries since.
             ignored = 0 if self._options.rollback else self._calls.placement().unreachable()
-            others = (shard_id for shard_id in range(SHARDS) if not ignored >> shard_id & 1)
+            others = (
+                shard_id for shard_id in range(shard_numbers.SHARDS) if not ignored >> shard_id & 1
+            )
             self._positions = dict.fromkeys(others, range(0)) | self._positions
 
     def _is_selected(self, key: bytes) -> bool:

@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from coterie.node import platform
+from coterie.node.data.user_text import decode_text
 
 MAX_FILE_BYTES = 16 * 1024 * 1024
 """The default size limit of a file that is read whole."""
@@ -42,11 +43,6 @@ def read_bytes(path: str | Path, max_bytes: int = MAX_FILE_BYTES) -> bytes:
     if len(content) > max_bytes:
         raise OSError(errno.EFBIG, f"it is larger than {max_bytes:,} bytes", os.fspath(path))
     return content
-
-
-def decode_text(content: bytes) -> str:
-    """Decode UTF-8, or the UTF-16 that Windows PowerShell writes, and drop a byte-order mark."""
-    return content.decode(json.detect_encoding(content))
 
 
 def read_text(path: str | Path) -> str:

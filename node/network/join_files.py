@@ -16,7 +16,7 @@ import trio
 from coterie.gossip import Address
 from coterie.node import platform
 from coterie.node.concurrency.worker_threads import run_in_thread
-from coterie.node.configuration.user_files import decode_text
+from coterie.node.data.user_text import decode_text
 from coterie.node.errors import ConfigError
 from coterie.node.logs.events import log_event
 from coterie.node.network.addresses import (

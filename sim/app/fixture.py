@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from typing import Any, Literal
 
 from coterie.sim.app.cluster import SimulatedCluster
@@ -20,7 +21,7 @@ class SimulatedClusters:
         scenario: Callable[[SimulatedCluster[Any]], Awaitable[Any]],
         nodes: int = 3,
         *,
-        limit: float | None = None,
+        limit: float | timedelta | None = None,
         keep: bool = False,
         backend: Literal["trio", "asyncio", "blocking"] = "trio",
         real_time_and_entropy: bool = False,

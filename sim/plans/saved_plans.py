@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from coterie.node.configuration.user_files import decode_text
 from coterie.sim.errors import SimError
 from coterie.sim.plans.plan import Plan, PlanError, check_table
 
@@ -95,7 +94,8 @@ def load(path: Path) -> SavedPlan:
             content = file.read(MAX_FILE_BYTES + 1)
         if len(content) > MAX_FILE_BYTES:
             raise SimError(f"larger than {MAX_FILE_BYTES} bytes, the maximum for a plan")
-        text = decode_text(content)
+        # Some editors save files as UTF-16 or with a byte order mark.
+        text = content.decode(json.detect_encoding(content))
         if not text.strip():
             raise SimError("is empty")
         data = tomllib.loads(text) if is_toml(path) else json.loads(text)

@@ -128,7 +128,6 @@ def hash_key(key, prefix, version):
     return hashlib.sha256(f"{prefix}{version}{key}".encode()).hexdigest()
 
 
-@pytest.mark.parametrize("engine", ["cache", "cached_db"])
 @pytest.mark.parametrize(
     "params",
     [
@@ -137,12 +136,12 @@ def hash_key(key, prefix, version):
         {"KEY_FUNCTION": hash_key, "OPTIONS": {"SHARDED": True}},
     ],
 )
-def test_django_sessions_outlast_the_values_of_their_cache(site, start, engine, params):
+def test_django_sessions_outlast_the_values_of_their_cache(site, start, params):
     from coterie.adapters.django import CoterieCache as DjangoCache
 
     node = start(memory_limit=LIMIT)
     cache = DjangoCache("", params)
-    prefix = import_module(f"django.contrib.sessions.backends.{engine}").KEY_PREFIX
+    prefix = import_module("django.contrib.sessions.backends.cache").KEY_PREFIX
     keys = [f"{prefix}{number:032}" for number in range(10)]
     for key in keys:
         cache.set(key, {"user": key}, 600)

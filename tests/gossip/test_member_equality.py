@@ -5,7 +5,6 @@ from unittest import mock
 
 import pytest
 
-from coterie.crdt import UsageWarning
 from coterie.gossip import Address, Member
 
 MEMBER = Member("a", "00", Address("127.0.0.1", 1), "alive", 0, {"role": "web"}, None)
@@ -30,11 +29,10 @@ def test_equality_and_hash_follow_the_declared_fields(field):
         (lambda member, name: member in [name, "c"], False),
     ],
 )
-def test_comparison_warns_only_for_the_members_own_name(compare, result):
+def test_comparison_raises_only_for_the_members_own_name(compare, result):
     assert compare(MEMBER, "b") is compare(MEMBER, None) is result
-    with pytest.warns(UsageWarning, match=r"compare its `\.name`") as caught:
-        assert compare(MEMBER, "a") is result
-    assert [warning.filename for warning in caught] == [__file__]
+    with pytest.raises(TypeError, match=r"compare its `\.name`"):
+        compare(MEMBER, "a")
 
 
 def test_member_equals_a_matcher():

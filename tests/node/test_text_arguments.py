@@ -5,12 +5,19 @@ import asyncio
 import pytest
 
 from coterie import AsyncioNode, BlockingNode
-from coterie.crdt import UsageWarning
 from coterie.node import Node
 from coterie.node.configuration.flags import check_flags
 from tests.node.trio_nodes import config
 
-RESTORE_FLAGS = ["undelete", "overwrite", "allow_removals", "take_rights", "dry_run", "report"]
+RESTORE_FLAGS = [
+    "undelete",
+    "overwrite",
+    "rollback",
+    "allow_removals",
+    "take_rights",
+    "dry_run",
+    "report",
+]
 
 
 @pytest.fixture(scope="module")
@@ -65,16 +72,15 @@ def test_asyncio_node_refuses_a_text_prefix_of_a_sharded_map():
     asyncio.run(main())
 
 
-def assert_mine_warns_once(node):
-    with pytest.warns(UsageWarning, match="each character") as caught:
-        assert node.mine("job") == node.mine(["j", "o", "b"])
-    assert [warning.filename for warning in caught] == [__file__]
+def assert_mine_refuses(node):
+    with pytest.raises(TypeError, match="a single key"):
+        node.mine("job")
 
 
-def test_mine_of_a_blocking_node_warns_of_a_string(node):
-    assert_mine_warns_once(node)
+def test_mine_of_a_blocking_node_refuses_a_string(node):
+    assert_mine_refuses(node)
 
 
-async def test_mine_of_a_trio_node_warns_of_a_string():
+async def test_mine_of_a_trio_node_refuses_a_string():
     async with Node(config("a", secret=None)) as node:
-        assert_mine_warns_once(node)
+        assert_mine_refuses(node)

@@ -146,6 +146,7 @@ NOT_MEASURED = {
     "address config id name phase START": "constants",
     "also_tell block open_value subscribe_all": "used by coterie itself",
     "backup restore": "they need real files",
+    "spend": "it is a decrement, and otherwise waits for other members",
     "expel force_leave leave": "they cannot be repeated",
 }
 """The remaining attributes of `Node`, with the reason."""

@@ -9,6 +9,7 @@ import pytest
 from coterie.agent.access.tokens import SCOPES, TokenFile, generate_token
 from coterie.node import ConfigError
 from tests.cli.running import run, run_failing
+from tests.waiting import until
 
 
 def test_token_is_found_by_its_secret(tmp_path):
@@ -50,7 +51,10 @@ def test_token_file_changes_apply_immediately(tmp_path, caplog):
     file.write_text("")
     assert tokens.find(second) == two
     assert tokens.has(two)
-    assert f"{file} contains no tokens; keeping the previous tokens" in caplog.text
+    # The file may have been in the middle of a rewrite, but it has stayed empty.
+    until(lambda: tokens.find(second) is None)
+    file.write_text(two.line())
+    assert tokens.find(second) == two
     file.unlink()
     assert tokens.find(second) is None
     assert first not in caplog.text

@@ -15,7 +15,7 @@ CLIENT_PARAMS = (
 
 async def test_recursive_delete_is_never_widened():
     async with discovery_agent() as agent:
-        await agent.put("kv/app//live/db", 1)
+        await agent.put("kv/app/live/db", 1)
         for prefix in ("/", "//", "app//", "/app//", "app//live"):
             assert (await agent.http_request("DELETE", f"kv/{prefix}?recurse")).status == 400
         assert (await agent.http_request("DELETE", "kv/app?recurse", '["x"]')).status == 400

@@ -186,3 +186,16 @@ class Tab:
     def screenshot(self, path):
         """Save the viewport as a PNG file."""
         path.write_bytes(base64.b64decode(self.command("Page.captureScreenshot")["data"]))
+
+
+def open_new(tab, name, type_):
+    """Open `name` as the given type. The name does not have to exist."""
+    tab.click("#data [name=name]")
+    tab.write(name)
+    tab.value(f"document.querySelector('#data [name=type]').value = '{type_}'")
+    tab.click("#data header button", "Open")
+    tab.wait_for_text(name[:20], ".value-pane h3")
+
+
+def field_value(tab, selector):
+    return tab.value(f"document.querySelector({json.dumps(selector)}).value")

@@ -8,8 +8,7 @@ import pytest
 
 from coterie.cli.demo.cluster import block
 from tests.agent.clusters import ready_agents
-from tests.agent.dashboard.browser import needs_browser
-from tests.agent.dashboard.test_page import field_value, open_new
+from tests.agent.dashboard.browser import field_value, needs_browser, open_new
 from tests.waiting import until
 
 pytestmark = needs_browser
@@ -267,3 +266,39 @@ def test_emptied_last_page_returns_to_the_previous_page(tab, agent):
     tab.wait_for_text("k100", ".value-pane ul")
     agent.client.request("DELETE", "v1", "maps", "paged", "k100")
     tab.wait_for_text("k000", ".value-pane ul")
+
+
+def test_outdated_question_is_asked_again(tab, agent):
+    put(agent, "maps", "growing", value={"a": 1})
+    open_new(tab, "growing", "map")
+    tab.click(".value-pane header button", "Delete")
+    tab.wait_for_text("with 1 entry", "dialog")
+    put(agent, "maps", "growing", value={"b": 2, "c": 3})
+    tab.click("dialog button", "Yes")
+    tab.wait_for_text("with 3 entries", "dialog")
+    assert len(get(agent, "maps", "growing")) == 3
+
+
+def test_retry_of_a_delete_asks_again(tab, agent):
+    put(agent, "maps", "retried", value={"a": 1})
+    open_new(tab, "retried", "map")
+    tab.click("[aria-label='Delete a']")
+    tab.wait_for_text("This deletes", "dialog")
+    agent.kill()
+    tab.click("dialog button", "Yes")
+    tab.wait_for_text("may still take effect", ".result")
+    agent.start(join=[])
+    until(lambda: not tab.text(".offline") and "Out of date" not in tab.text("#data"))
+    tab.click("[aria-label='Delete a']")
+    tab.wait_for_text("This deletes", "dialog")
+    assert get(agent, "maps", "retried") == {"a": 1}
+
+
+def test_draft_outlasts_the_deletion_of_its_entry(tab, agent):
+    put(agent, "maps", "drafts", value={"a": 1, "b": 2})
+    open_new(tab, "drafts", "map")
+    tab.click(".entry button.value")
+    enter(tab, ".entry textarea", "mine")
+    agent.client.request("DELETE", "v1", "maps", "drafts", "a")
+    tab.wait_for_text("has been deleted", ".value-pane")
+    assert field_value(tab, ".entry textarea") == "mine"

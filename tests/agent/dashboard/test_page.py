@@ -12,7 +12,7 @@ from coterie.cli.demo.cluster import block
 from coterie.node import Config
 from coterie.node.node import Node
 from tests.agent.clusters import ready_agents
-from tests.agent.dashboard.browser import needs_browser
+from tests.agent.dashboard.browser import field_value, needs_browser, open_new
 from tests.agent.diagnosis.lossy_cluster import kill_with_shards, lossy_cluster, start
 from tests.agent.http.served import served
 from tests.waiting import until
@@ -30,19 +30,6 @@ def tab(chromium, agents, console_errors):
     yield tab
     tab.close()
     assert console_errors == []
-
-
-def open_new(tab, name, type_):
-    """Open `name` as the given type. The name does not have to exist."""
-    tab.click("#data [name=name]")
-    tab.write(name)
-    tab.value(f"document.querySelector('#data [name=type]').value = '{type_}'")
-    tab.click("#data header button", "Open")
-    tab.wait_for_text(name[:20], ".value-pane h3")
-
-
-def field_value(tab, selector):
-    return tab.value(f"document.querySelector({json.dumps(selector)}).value")
 
 
 @contextmanager

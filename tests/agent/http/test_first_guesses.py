@@ -15,14 +15,20 @@ async def send(address, *request):
 
 
 @pytest.mark.parametrize(
-    ("body", "warnings"),
-    [('{"ttl": 3}', 1), ('{"acks": 9}', 1), ("ttl=3", 1), ('{"note": "ttl"}', 0), (None, 0)],
+    ("body", "status"),
+    [
+        ('{"ttl": 3}', 400),
+        ('{"acks": 9}', 400),
+        ("ttl=3", 400),
+        ('{"note": "ttl"}', 200),
+        (None, 200),
+    ],
 )
-async def test_option_in_the_body_of_a_set_put_is_logged(body, warnings, caplog):
+async def test_option_in_the_body_of_a_set_put_is_refused(body, status):
     async with served() as address:
-        status, _, content = await send(address, "PUT", "/v1/sets/banned/host", body)
-    assert (status, content) == (200, {"value": ["host"]})
-    assert caplog.text.count("ignoring `ttl` or `acks`") == warnings
+        assert (await send(address, "PUT", "/v1/sets/banned/host", body))[0] == status
+        _, _, content = await send(address, "GET", "/v1/sets/banned")
+    assert content == {"value": ["host"] * (status == 200)}
 
 
 @pytest.mark.slow

@@ -260,7 +260,8 @@ async def test_streams_pass_through_nginx_with_default_settings(tmp_path: Path) 
             return True
         return False
 
-    async with served() as address:
+    # The workers of nginx run as another user.
+    async with served(any_local_user=True) as address:
         await trio.to_thread.run_sync(subscribe, address)
 
 

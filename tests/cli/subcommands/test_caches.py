@@ -20,7 +20,10 @@ from coterie.adapters.cachelib import CoterieCache
 pages = CoterieCache({PAGES.removeprefix("cachelib ")!r}, threshold=50, max_bytes=100_000)
 pages.set_many({{"small": b"x", {LARGEST_KEY!r}: bytes(9000), "medium": bytes(3000)}})
 pages.get("small"), pages.get_many("small", "medium", "missing")
-CoterieCache("redis://ann:p@ss@db/1").set("key", "text")
+# Release 0.13.0 has stored such names.
+from unittest import mock
+with mock.patch("coterie.adapters.cachelib.check_name", lambda option, name: name):
+    CoterieCache("redis://ann:p@ss@db/1").set("key", "text")
 tiny = CoterieCache("tiny", threshold=3)
 [tiny.set(str(number), "text") for number in range(10)]
 cache("sharded").set("page", "text"), cache("sharded").get("page")

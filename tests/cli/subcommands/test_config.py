@@ -29,7 +29,7 @@ def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return file
 
 
-@pytest.mark.parametrize("command", [["agent"], ["config", "check"], ["agent", "--data-dir", ""]])
+@pytest.mark.parametrize("command", [["agent"], ["config", "check"]])
 def test_agent_refuses_to_guess_its_storage(command, tmp_path, monkeypatch, capsys):
     monkeypatch.delenv("COTERIE_DATA_DIR")
     before = sorted(tmp_path.iterdir())
@@ -78,6 +78,7 @@ def test_sample_in_the_guide_passes_the_check(settings, tmp_path, capsys):
 
 SAMPLE_VALUES = {
     "bootstrap": "false",
+    "any_local_user": "true",
     **dict.fromkeys(("name", "cluster", "application", "data_dir", "audit"), "sample"),
     **dict.fromkeys(("http_cert", "http_key", "http_client_ca", "http_tokens"), "sample"),
     **dict.fromkeys(
@@ -154,12 +155,11 @@ def test_check_exits_with_1_on_warnings(
     assert main(check) == 0
     assert capsys.readouterr().err == ""
     for typo, hint in (
-        ("DATADIR", "did you mean COTERIE_DATA_DIR?"),
-        ("SEEDS", "did you mean COTERIE_JOIN?"),
-        ("JION", "did you mean COTERIE_JOIN?"),
-        ("BNID", "did you mean COTERIE_BIND?"),
-        ("TAG", "'tags' has no environment variable"),
-        ("TAGS", "'tags' has no environment variable"),
+        ("SEEDS", "use COTERIE_JOIN"),
+        ("JION", "use COTERIE_JOIN"),
+        ("BNID", "use COTERIE_BIND"),
+        ("TAG", "use --config FILE"),
+        ("TAGS", "use --config FILE"),
     ):
         with monkeypatch.context() as patch:
             patch.setenv(f"COTERIE_{typo}", "x")

@@ -83,10 +83,11 @@ def test_refused_bulk_write_changes_nothing(embedded, kind, last, ttl):
 
 
 @pytest.mark.parametrize("value", [b"x", [float("inf")], {"a": {b"key": 1}}])
-def test_storing_an_output_form_warns(node, capsys, value):
+def test_storing_an_output_form_is_refused(node, capsys, value):
     node.register("edited").set(value)
-    assert run("register", "set", "edited", run_ok(capsys, "register", "get", "edited")) == 0
+    assert run("register", "set", "edited", run_ok(capsys, "register", "get", "edited")) == 2
     assert "output form" in capsys.readouterr().err
+    assert node.register("edited").value == value
 
 
 def test_dash_stays_a_dash_with_a_warning(node):

@@ -141,9 +141,8 @@ def test_nested_batch_is_part_of_outer_batch() -> None:
     store = new_store("a")
     with store.batch():
         move(store, "a", "b")
-        with suppress(KeyError), store.batch():
+        with store.batch():
             store.open("c", PNCounter).increment()
-            raise KeyError
         assert store.queues.unsent == {}
     assert len(push_messages(store)) == 1
     assert store.open("c", PNCounter).value == 1

@@ -76,7 +76,7 @@ class Erasures(Workload):
         call = f"the erasure of {secret} of {began:.3f} at {process}"
         timeline.log(f"erase {secret} at {process}")
         try:
-            erasure = await process.node.erase(secret.name, secret.key)
+            erasure = await process.node.erase(secret.name, secret.key or ...)
         except CopiesUnreachable as error:
             timeline.on_failed_call(process, began, error)
             return ()

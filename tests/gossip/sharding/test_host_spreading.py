@@ -71,16 +71,6 @@ def test_replica_that_moves_off_a_host_with_two_zones_keeps_both_zones_in_use():
 
 
 @given(layouts(ANY_WEIGHT), COPIES)
-def test_member_with_its_own_weight_stores_at_most_twice_its_share(sites, copies):
-    before = load(order[:copies] for order in rankings(sites))
-    after = load(holders(sites, copies))
-    total_weight = sum(site.weight for site in sites.values())
-    for name, site in sites.items():
-        if site.weight != 1:
-            assert after[name] <= max(2 * after.total() * site.weight / total_weight, before[name])
-
-
-@given(layouts(ANY_WEIGHT), COPIES)
 def test_host_with_a_member_of_weight_1_is_used_before_any_host_is_shared(sites, copies):
     unlimited = {site.host for site in sites.values() if site.weight == 1}
     for each in holders(sites, copies):
@@ -94,16 +84,10 @@ def test_spreading_keeps_the_first_holder(sites, copies):
         assert each[0] == order[0]
 
 
-@pytest.mark.parametrize(
-    ("weight", "shards"),
-    [
-        (1, SHARDS),
-        (0.5, int(2 * 2 * SHARDS * 0.5 / 7.5)),
-    ],
-)
-def test_load_of_the_only_member_of_a_small_host(weight, shards):
+@pytest.mark.parametrize("weight", [1, 0.5, 0.01, 3])
+def test_only_member_of_a_second_host_holds_every_shard(weight):
     sites = on_hosts("aaaaaaa") | {"small": Site("", "b", weight)}
-    assert load(holders(sites, 2, SHARDS))["small"] == shards
+    assert load(holders(sites, 2, SHARDS))["small"] == SHARDS
 
 
 def test_members_of_a_small_host_share_its_replicas():

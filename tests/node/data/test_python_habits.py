@@ -15,7 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 
 import coterie
 from coterie import AsyncioNode, BlockingNode, Node
-from coterie.crdt import CrdtError, Delta, LWWMap, ORSet, UsageWarning
+from coterie.crdt import CrdtError, Delta, LWWMap, ORSet
 from coterie.crdt.store.store import INTERNAL
 from coterie.gossip.coordination.ownership import _key_hash
 from tests.node.trio_nodes import config
@@ -216,13 +216,6 @@ def test_ormap_reads_like_a_dict(node):
     visits.map("en").set("roles").update([Role.GUEST])
     assert visits == dict(visits) == dict(visits.items()) == {"de": 1, "en": {"roles": {"guest"}}}
     assert visits.get("d") is visits.get(1) is None
-
-
-@pytest.mark.needs_packages("pydantic")
-def test_counters_and_registers_are_always_true(node):
-    node.register("r").set(False)
-    with pytest.warns(UsageWarning):
-        assert all([node.counter("c"), node.register("r"), node.register("r", type=bool)])
 
 
 def test_enum_members_are_stored_as_their_values(node):

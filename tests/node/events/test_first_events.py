@@ -29,26 +29,10 @@ async def read(events):
 
 @pytest.mark.parametrize("pause", [0, 0.02, 5])
 @simulated
-async def test_first_joins_are_kept_until_a_subscription_is_read(pause):
+async def test_subscription_begins_with_the_next_change(pause):
     async with SimulatedCluster(2) as cluster:
         node = await restart_second(cluster)
         await trio.sleep(pause)
-        for events in (node.events(), node.events()):
-            assert await read(events) == [("MemberJoined", "n0")]
-        assert not await read(node.events())
-
-
-@pytest.mark.parametrize("step", ["members", "sync", "departure"])
-@simulated
-async def test_known_or_outdated_joins_are_not_reported(step):
-    async with SimulatedCluster(2) as cluster:
-        node = await restart_second(cluster)
-        if step == "members":
-            node.members()
-        elif step == "sync":
-            await node.sync(acks=2, timeout=10)
-        else:
-            await cluster.leave("n0")
         assert not await read(node.events())
 
 
@@ -65,7 +49,7 @@ async def test_initial_does_not_depend_on_earlier_reads(initial, step):
         elif step == "sync":
             await node.sync(acks=2, timeout=10)
         elif step == "event":
-            await anext(node.events())
+            await anext(node.events(initial=True))
         for _ in range(2):
             found = await read(node.events(initial=initial))
             assert found == ([("MemberJoined", "n0")] if initial else [])

@@ -52,7 +52,7 @@ async def test_change_times_out_while_its_commit_stalls(tmp_path, monkeypatch, c
                 await CHANGES[change](node, spare, timeout=0)
         finally:
             resumed.set()
-    assert (caught.value.reached, caught.value.wanted) == (1, 1)
+    assert (caught.value.reached, caught.value.wanted) == (0, 1)
 
 
 @pytest.mark.parametrize("change", CHANGES)

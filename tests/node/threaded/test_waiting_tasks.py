@@ -90,7 +90,7 @@ def test_reader_of_a_closed_loop_is_freed_by_its_next_item():
 
 def test_receiver_of_an_unreferenced_channel_layer_lives_until_it_is_cancelled():
     async def main():
-        mailboxes = Mailboxes(lambda *_: None)
+        mailboxes = Mailboxes()
         task = weakref.ref(asyncio.create_task(mailboxes.wait("channel")))
         reference = weakref.ref(mailboxes)
         del mailboxes

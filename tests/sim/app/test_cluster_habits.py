@@ -4,7 +4,6 @@ from dataclasses import fields
 
 import pytest
 
-from coterie.crdt import UsageWarning
 from coterie.node.errors import UnknownSettingError
 from coterie.sim import Faults, SimTimeout
 from coterie.sim.app import SimulatedCluster, run
@@ -39,13 +38,11 @@ def test_cluster_contains_its_names_and_explains_a_loop():
     simulate(scenario)
 
 
-def test_assigning_a_fault_warns_and_injects_nothing():
+def test_assigning_a_fault_is_refused():
     async def scenario(cluster):
         for field in fields(Faults):
-            with pytest.warns(UsageWarning, match=rf"faults = Faults\({field.name}=") as caught:
+            with pytest.raises(AttributeError, match=rf"faults = Faults\({field.name}="):
                 setattr(cluster, field.name, 1.0)
-            assert [warning.filename for warning in caught] == [__file__]
-            assert getattr(cluster, field.name) == 1.0
         assert cluster.faults == Faults()
         cluster.label = "no fault"
 
@@ -63,9 +60,9 @@ def test_subclass_can_define_a_fault_as_a_property():
     simulate(scenario, Lossy)
 
 
-def test_assigned_latency_issues_a_warning():
+def test_assigned_latency_is_refused():
     async def scenario(cluster):
-        with pytest.warns(UsageWarning, match=r"injects no fault; .* Faults\(delay=\.\.\.\)"):
+        with pytest.raises(AttributeError, match=r"injects no fault; .* Faults\(delay=\.\.\.\)"):
             cluster.latency = 1
 
     simulate(scenario)
