@@ -98,6 +98,9 @@ def test_every_call_that_waits_yields_and_needs_no_time_limit(cls, timeout, tmp_
                 if name == "expel" or (kind, name) == ("keys", "remove"):
                     with pytest.raises(NodeError, match=r"no member|no valid secret"):
                         await call(handle, name)
+                elif name == "spend":
+                    node.bounded("stock").increment()
+                    await done(node.spend("stock", timeout=timeout))
                 elif can_wait or "timeout" in inspect.signature(method).parameters:
                     await call(handle, name)
         await done(node.leave(timeout=timeout) if cls is BlockingNode else node.leave())

@@ -20,8 +20,9 @@ def finish_jobs(node, turn):
 
 
 def kept_turns(store):
-    """Return the turns of which `store` has tombstones."""
-    keys = [key for key in (*store.entries, *store.removals) if b"job " in key]
+    """Return the turns of which `store` has tombstones, apart from those for a late return."""
+    keys = {*store.entries, *store.removals} - store.collector.kept.keys()
+    keys = [key for key in keys if b"job " in key]
     return {int(key.partition(b"job ")[2].split()[0]) for key in keys}
 
 
