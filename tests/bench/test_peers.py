@@ -67,9 +67,9 @@ def test_missing_grpc_package_skips_only_the_grpc_case(package, monkeypatch):
     cluster_cases = ["concurrent_start", "faults"]
     for module, names in (peers, earlier + later), (peers_clusters, cluster_cases):
         for name in names:
-            monkeypatch.setattr(module, name, lambda *_, name=name: [name])
+            monkeypatch.setattr(module, name, lambda *_, name=name, **__: [name])
     notes = []
-    assert list(peers.measure(notes.append)) == earlier + later + cluster_cases
+    assert list(peers.measure(notes.append)) == earlier[:1] + earlier + later + cluster_cases
     (note,) = [note for note in notes if note.startswith("skipping gRPC: ")]
     assert package in note
 
