@@ -66,6 +66,8 @@ class Judge:
         self._excused: dict[int, BaseException] = {}
         self.warning = ""
         """The traceback of the first excused exception that the user should see."""
+        self.hidden: list[BaseException] = []
+        """The failures that are the reason for `warning`."""
 
     def on_leave(self) -> None:
         """Record that the process is shutting down, unless it has been killed."""
@@ -107,7 +109,10 @@ class Judge:
         )
         if failures and (not is_doubtful or any(map(_is_failed_check, failures))):
             return True
-        if not self.warning and (failures or any(map(self._hides_failure, leaves))):
+        if not self.warning and (
+            hidden := failures or [each for leaf in leaves for each in self._hidden_failures(leaf)]
+        ):
+            self.hidden = hidden
             self.warning = "".join(format_exception(error))
         self._excused.update((id(leaf), leaf) for leaf in leaves)
         return False
@@ -134,8 +139,8 @@ class Judge:
             if not is_failing or self.phase is Phase.RUNNING:
                 raise
 
-    def _hides_failure(self, error: BaseException) -> bool:
-        """Return whether the excused `error` is or has replaced an exception that needs a warning.
+    def _hidden_failures(self, error: BaseException) -> Iterator[BaseException]:
+        """Yield the exceptions that need a warning, among `error` and those that it replaced.
 
         Besides failed checks, that is an earlier failure that the cleanup has retrieved. Any other
         replaced exception may have been in the middle of its `except` clause.
@@ -149,9 +154,8 @@ class Judge:
             is_retrieved = isinstance(context, CANCELLATIONS) and id(context) not in self._early
             for leaf in leaf_exceptions(current):
                 if _is_failed_check(leaf) or (is_retrieved and self.is_failure(leaf)):
-                    return True
+                    yield leaf
             current = current.__context__
-        return False
 
 
 def _find_exceptions(values: Iterable[object], depth: int) -> Iterator[BaseException]:

@@ -3,6 +3,7 @@
 from dataclasses import fields
 
 import pytest
+import trio
 
 from coterie.node.errors import UnknownSettingError
 from coterie.sim import Faults, SimTimeout
@@ -76,3 +77,17 @@ def test_fault_among_the_settings_names_the_argument_faults(guess, fault):
 
     with pytest.raises(UnknownSettingError, match=rf"try: pass faults=Faults\({fault}=\.\.\.\)"):
         run(main)
+
+
+def test_failure_of_the_scenario_is_not_repeated_for_each_program():
+    async def program(_):
+        await trio.sleep_forever()
+
+    async def main():
+        async with SimulatedCluster(3, program=program) as cluster:
+            await trio.sleep(1)
+            assert cluster["n0"].counter("sales").value == 1
+
+    with pytest.raises(AssertionError) as caught:
+        run(main)
+    assert "does not fail the run" not in "".join(caught.value.__notes__)
