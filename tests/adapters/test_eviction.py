@@ -332,3 +332,15 @@ def test_rolled_back_batch_leaves_the_statistics_unchanged(start):
         raise ZeroDivisionError
     assert statistics(node)["cachelib pages"].entries == 3
     assert statistics(node)["cachelib pages"].bytes > 3 * len(PAGE)
+
+
+def test_pages_never_evict_sessions_at_the_default_limit(site, start):
+    from coterie.adapters.django import CoterieCache as DjangoCache
+
+    start()
+    cache = DjangoCache("", {})
+    key = f"django.contrib.sessions.cache{0:032}"
+    cache.set(key, {"user": "ann"}, 600)
+    cache.set_many({f"page-{number}": "text" for number in range(12_000)}, 600)
+    assert cache.get("page-0") is None
+    assert cache.get(key) == {"user": "ann"}

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import dns.asyncquery
 import dns.edns
+import dns.exception
 import dns.flags
 import dns.message
 import dns.name
@@ -478,3 +479,13 @@ async def test_question_of_another_class_is_refused():
         query = dns.message.make_query("web.service.consul", "A", "CH")
         reply = await dns.asyncquery.udp(query, agent.dns.host, port=agent.dns.port, timeout=10)
         assert (reply.rcode(), reply.answer) == (dns.rcode.REFUSED, [])
+
+
+async def test_unusual_option_does_not_break_a_name_for_other_clients():
+    async with discovery_agent() as agent:
+        register(agent, count=1)
+        subnet = dns.edns.GenericOption(dns.edns.OptionType.ECS, bytes(4))
+        query = dns.message.make_query("web.service.consul", "A", payload=1232, options=[subnet])
+        with suppress(dns.exception.DNSException):
+            await dns.asyncquery.udp(query, agent.dns.host, port=agent.dns.port, timeout=1)
+        assert await record_strings(agent, "web.service.consul", payload=1232) == ["127.0.0.1"]
