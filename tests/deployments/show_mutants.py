@@ -90,9 +90,9 @@ HISTORY_MUTANTS = {
     ),
     "overwrites-end-the-wait-of-shards": Bug(
         "gossip.sharding.expiry:ShardExpiry._limit_tombstones",
-        "- self._timing.horizon_events",
-        "- 1 if sum(each.shard.seen.count_dots() for each in self._replicas.by_shard.values())"
-        " >= self._timing.horizon_events else -1",
+        "self._bound_of_latest(limit)",
+        "self._bound_of_latest(1 if limit <= sum("
+        "each.shard.seen.count_dots() for each in self._replicas.by_shard.values()) else 10**9)",
     ),
     # Exact limiters.
     "leaver-discards-its-quota": Bug(
@@ -135,7 +135,7 @@ SCENARIO_MUTANTS = {
     "starts": {
         "silence-means-absent": Bug(
             "gossip.lifecycle.readiness:ReadinessCheck.awaits_member_data",
-            " or self.search.awaits_silence",
+            " or self.search.delays_calls",
             "",
         ),
         "search-ignores-other-searches": Bug(
@@ -236,7 +236,7 @@ SCENARIO_MUTANTS = {
     },
     "deadlines": {
         "late-write-keeps-the-deadline": Bug(
-            "gossip.expiry.cutoff_writer:CutoffWriter.before_write",
+            "gossip.expiry.cutoff_writer:CutoffWriter._resume",
             "is_final=True",
             "is_final=False",
         ),
