@@ -56,7 +56,7 @@ def test_quoted_words_reach_a_program_unchanged():
 
 
 def test_suggested_command_has_double_quotes():
-    assert install_command("dns") == 'pip install "dnspython>=2.7"'
+    assert install_command("dns") == 'pip install "dnspython>=2.9"'
 
 
 async def test_aborted_command_is_killed_with_its_child():

@@ -180,8 +180,9 @@ def test_long_path_works_if_windows_allows_it(tmp_path):
         directory.mkdir(parents=True)
     except FileNotFoundError:
         pytest.skip("long paths are not enabled on this system")
+    application = uuid.uuid4().hex
     for _ in range(2):
-        with BlockingNode(Config.local(uuid.uuid4().hex, data_dir=directory)) as node:
+        with BlockingNode(Config.local(application, data_dir=directory)) as node:
             node.backup(directory / "backup")
 
 

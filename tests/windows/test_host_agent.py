@@ -56,11 +56,10 @@ subprocess.run([sys.executable, "-c", "import site_settings"], cwd={str(tmp_path
         "services": {"web": {"port": 8000}},
     }
     lines = run_worker(tmp_path, code, **settings).stderr.splitlines()
-    assert [line.partition(" has no effect")[0] for line in lines[:-1]] == [
+    assert [line.partition(" has no effect")[0] for line in lines] == [
         "`http`",
         "`health`",
         "`audit`",
         "`services`",
         "the port of `bind`",
     ]
-    assert "set `data_dir`" in lines[-1]

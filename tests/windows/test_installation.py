@@ -38,7 +38,8 @@ def run(*command, cwd=None):
     return subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
 
 
-def test_every_module_can_be_imported(tmp_path):
+def test_every_module_can_be_imported(tmp_path, monkeypatch, application):
+    monkeypatch.setenv("COTERIE_APPLICATION", application)
     done = run(sys.executable, "-c", IMPORT_EVERYTHING, cwd=tmp_path)
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
 
