@@ -225,7 +225,9 @@ class ExactLimiterBase(LimiterBase):
             shares.cancel(hit)
         self._record(n, admitted=hit.admitted is True)
         if not hit.admitted:
-            require_possible_quota(peer, self._name)
+            # A pool worker starts as an observer, and takes an expected name when it needs one.
+            if not runtime.config.observer:
+                require_possible_quota(peer, self._name)
             runtime.quota_warnings.on_rejected(peer, self._name, self._window_ns, clock())
         return hit.admitted is True
 

@@ -31,11 +31,11 @@ SECRET = "hush-hush"
 
 @pytest.fixture(scope="module")
 def node():
-    from tests.adapters import site  # noqa: F401
-
     application = f"test-{uuid4().hex[:12]}"
     with BlockingNode(Config.local(application)) as node:
         use(node)
+        from tests.adapters import site  # noqa: F401
+
         yield node
         _Shared.node = _Shared.ready = None
     clean_up(application)

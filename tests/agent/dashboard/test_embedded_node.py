@@ -123,7 +123,7 @@ def test_page_offers_the_actions_that_the_token_allows(tab, node, scope, tmp_pat
 
 def test_diagnostics_suggest_commands_for_the_application(tab, node, monkeypatch):
     finding = Finding("shards", "a problem", "run `coterie shards`, or `coterie keygen`")
-    monkeypatch.setattr(shard_checks, "check_hosts", lambda _: ([finding], []))
+    monkeypatch.setattr(shard_checks, "check_hosts", lambda _: [finding])
     visit(tab, node)
     tab.click("button", "Diagnostics")
     command = f"coterie --application {node.config.application} shards"

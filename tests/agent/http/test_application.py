@@ -162,11 +162,9 @@ def test_names_and_keys_can_be_passed_in_query(agent: Agent, name: str) -> None:
     }
     assert http_request(agent, "DELETE", f"/v1/maps/queried?{query}", None, CURL_HEADERS)[0] == 200
     query = urlencode({"name": name, "element": name})
-    assert http_request(agent, "PUT", f"/v1/sets?{query}", None, CURL_HEADERS)[2] == {
-        "value": [name]
-    }
+    assert http_request(agent, "PUT", f"/v1/sets?{query}", None, CURL_HEADERS)[2] == {"value": name}
     assert http_request(agent, "DELETE", f"/v1/sets?{query}", None, CURL_HEADERS)[2] == {
-        "value": []
+        "value": None
     }
 
 
