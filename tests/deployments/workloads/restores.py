@@ -9,6 +9,7 @@ import trio
 from trio import current_time
 
 from coterie.node import CopiesUnreachable
+from coterie.node.backup.backup import require_ready
 from tests.deployments.fleet import Process
 from tests.deployments.ledger import Write
 from tests.deployments.promises import COPIES
@@ -66,7 +67,9 @@ class Restores(Workload):
 
     async def back_up(self, process: Process, *, sharded: bool = True) -> Path:
         path = self._directory / f"{next(self._serials)}.backup"
-        await process.node.backup(path, sharded=sharded)
+        await require_ready(process.node.wait_ready, timeout=None)
+        # The survivor of two hosts is a minority, and would refuse by default.
+        await process.node.backup(path, sharded=sharded, allow_unready=True)
         self._backups.append(path)
         return path
 
