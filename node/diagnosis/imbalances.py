@@ -29,6 +29,8 @@ class Imbalances(NamedTuple):
 async def find_imbalances(peer: Peer) -> Imbalances:
     """Examine all bounded counters of `peer`, and let other tasks run meanwhile."""
     found = Imbalances(Counter(), Counter())
+    if not peer.store.queues.has_seen_rights:
+        return found
     imports = Imports.load(peer.store)
     foreign = imports.replicas - imports.taken_over
     for count, counter in enumerate(peer.store.values_of_type(BoundedCounter), 1):

@@ -37,8 +37,8 @@ async def query(node, _):
     return [response async for response in await node.query("topic", timeout=0.2)]
 
 
-async def read_sharded_map(node, _):
-    return [item async for item in node.sharded("sharded").items()]
+async def read_sharded_map(node, name):
+    return [item async for item in node.sharded(name).items()]
 
 
 async def register_service(node, new):
@@ -78,6 +78,7 @@ OPERATIONS = {
     "set: read": lambda node, new: (new in node.set("set"), len(node.set("set"))),
     "ormap: write": lambda node, new: node.ormap("ormap").delete(create(node.ormap("ormap"), new)),
     "ormap: read": lambda node, new: (new in node.ormap("ormap"), len(node.ormap("ormap"))),
+    "ormap: first key": lambda node, _: next(iter(node.ormap("ormap")), None),
     "batch": write_batch,
     "drop": lambda node, new: node.drop(create(node, new)),
     "expire: later": lambda node, new: node.expire(create(node, new), DAY_SECONDS),
@@ -108,7 +109,8 @@ OPERATIONS = {
     "sharded: put": lambda node, new: node.sharded("sharded").put("key", new),
     "sharded: get": lambda node, new: node.sharded("sharded").get_many(["key", new]),
     "sharded: delete": lambda node, _: node.sharded("sharded").delete("key"),
-    "sharded: read all": read_sharded_map,
+    "sharded: read all": lambda node, _: read_sharded_map(node, "sharded"),
+    "sharded: read an empty map": read_sharded_map,
     "shards": lambda node, _: node.shards(),
     "leadership": lead,
     "leader": lambda node, _: node.leader("leader"),
