@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import inspect
 import re
+import textwrap
 from dataclasses import MISSING, Field, fields
 from itertools import pairwise
 from pathlib import Path
@@ -85,10 +86,11 @@ def format_row(setting: Field[Any], docstring: str) -> str:
 def format_sources() -> str:
     """Return the paragraph that says which settings have a variable or a flag."""
     *others, last = [f"`{name}`" for name, option in OPTIONS.items() if not option.has_variable]
-    return (
+    text = (
         "Each setting has a variable with its name, such as `COTERIE_DATA_DIR`,"
         f" except {', '.join(others)} and {last}. Most settings also have a [flag](cli.md#agent)."
     )
+    return textwrap.fill(text, width=120)
 
 
 def updated_page() -> str:

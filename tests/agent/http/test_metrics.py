@@ -22,6 +22,7 @@ from tests.agent.http.calling import http_request
 from tests.agent.http.scraping import families, sample
 from tests.node.trio_nodes import config
 from tests.waiting import eventually
+from tools import metrics_table
 
 ROOT = Path(__file__).parents[3]
 
@@ -56,6 +57,11 @@ async def test_documentation_lists_exactly_the_exported_metrics(tmp_path):
         used = {label for each in found[name].samples for label in each.labels} - {"le"}
         assert used <= {*labels.split(", ")}, name
         assert used or not labels or not found[name].samples, name
+
+
+def test_metrics_table_is_up_to_date():
+    is_current = metrics_table.PAGE.read_text("utf-8") == metrics_table.updated_page()
+    assert is_current, "the table is outdated; try: run `python tools/metrics_table.py`"
 
 
 async def test_member_labels_are_escaped_and_limited():
