@@ -95,6 +95,6 @@ def _is_local_host(authority: str) -> bool:
 
 
 def cookie_name(headers: Mapping[str, str]) -> str:
-    """Return the name of the cookie in which release 0.13.0 kept the dashboard's token."""
+    """Return the name of the cookie in which the dashboard of 0.13.0 stores its token."""
     _, port = _host_and_port(f"http://{headers.get('host')}")
     return f"coterie-token-{port}"

@@ -153,7 +153,8 @@ class App extends Component {
   }
 }
 
-// Scripts cannot delete the cookie in which release 0.13.0 kept the token. The next load tries again.
+// Scripts cannot delete the cookie in which the dashboard of 0.13.0 stores its token. If the request
+// fails, the next load tries again.
 request("DELETE", "v1/login").catch(() => {});
 guardDoubleClicks();
 keepFocus();

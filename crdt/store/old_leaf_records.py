@@ -2,8 +2,8 @@
 
 In that release, a joining member saved every leaf as an encoded fragment with one write and an
 extra context. The general decoder can read such a record, but it is slow for a whole store of them,
-and it creates a separate context for each leaf. Later releases save a compact record and a range
-record instead, unless only a few leaves share the extra context.
+and it creates a separate context for each leaf. A store saves a compact record and a range record
+instead, unless only a few leaves share the extra context.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ ten thousand gaps that a killed writer can leave, the agent would reject that he
 
 A short position has the context with its gaps filled, and the fingerprint of the real context. The
 store that resumes the watch assumes its own gaps, and checks the result against the fingerprint.
-The fingerprint has the form of a dot that no store has. If the check fails, or if an earlier
-release reads the position, the store therefore lacks a dot, and the watch starts with a snapshot.
+The fingerprint has the form of a dot that no store has. If the check fails, the store therefore
+lacks a dot, and the watch starts with a snapshot.
 """
 
 from __future__ import annotations

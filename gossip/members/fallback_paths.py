@@ -86,7 +86,7 @@ class FallbackPaths:
 
     def on_source(self, member: Claim, source: Address) -> None:
         """Record that a datagram of `member` came from `source`, not its advertised address."""
-        # A trial needs encrypted responses, and so the X25519 key that claims of release 0.2 lack.
+        # A trial needs encrypted responses, and so the member's X25519 key.
         if public_key(member.extensions):
             self.sources[member.name] = member, source
             if member.state is not ALIVE:

@@ -15,7 +15,9 @@ from coterie.crdt.core.shard_writer import WriterId, parse_writer_id
 from coterie.crdt.core.values import pack, unpack
 
 MIN_SHARDS_PER_WRITER = 8
-"""A writer in fewer shards gains nothing from the table. Each ID of release 0.4.0 has one shard."""
+"""A writer in fewer shards gains nothing from the table. In the stored data of release 0.4.0, each
+ID has one shard.
+"""
 
 
 def common_writers(contexts: Iterable[CausalContext]) -> set[str]:
