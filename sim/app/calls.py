@@ -18,7 +18,7 @@ from coterie import crdt, gossip
 from coterie.crdt.core.schema import TYPES
 from coterie.crdt.core.values import DELETED
 from coterie.crdt.store.guarded import locked_subclass
-from coterie.node import Node
+from coterie.node import BlockingNode, Node
 from coterie.node.coordination.leadership import Candidate
 from coterie.node.coordination.presence import Presence
 from coterie.node.coordination.sharded import ShardedMap, ShardedValues
@@ -73,6 +73,8 @@ def recording_calls(history: History) -> Iterator[None]:
         (READS, partial(_on_read, 0)),
         (KEY_READS, partial(_on_read, 1)),
         (WAITS, _on_wait),
+        ({Node: "sync"}, _on_sync),
+        ({BlockingNode: "sync"}, _on_blocking_sync),
         ({crdt.PNCounter: "reset", crdt.ORMap: "delete"}, _on_removal),
         ({Messaging: "on_effect"}, partial(_on_message, {})),
     ]
@@ -114,6 +116,7 @@ def _on_read(
 ) -> Any:
     __tracebackhide__ = True
     path = (*args, *kwargs.values())[:key_count]
+    process = None
     if isinstance(value, crdt.ORSet | Presence):
         path = tuple(map(repr, path))
     if isinstance(value, Presence):
@@ -122,9 +125,10 @@ def _on_read(
         path = (value.name, *path)
     elif not isinstance(value, Node):
         store, prefix = location_of(value)
-        path = names_of(prefix) + path if history.process_of(store) else ()
+        process = history.process_of(store)
+        path = names_of(prefix) + path if process else ()
     if path and all(isinstance(part, str | bytes) for part in path):
-        history.on_read(path)
+        history.on_read(path, process)
     return read(value, *args, **kwargs)
 
 
@@ -150,6 +154,33 @@ async def _on_wait(history: History, wait: Method, owner: Any, /, *args: Any, **
                 # This is how the application's own timeout ends a call.
                 history.add_note(process, place._replace(kind="cancel"), f"cancels {call}")
         raise
+
+
+@contextmanager
+def _awaiting_writes(history: History, node: Node | BlockingNode) -> Iterator[None]:
+    """Record that the block waits for the earlier writes, if the process ends in the block."""
+    began = next(history.order)
+    try:
+        yield
+    finally:
+        store = store_behind(node)
+        if store is not None and (ended := history.exits.get(store.replica)):
+            ended.awaited_order = max(ended.awaited_order, began)
+
+
+async def _on_sync(history: History, sync: Method, node: Node, /, *args: Any, **kwargs: Any) -> Any:
+    __tracebackhide__ = True
+    with _awaiting_writes(history, node):
+        return await sync(node, *args, **kwargs)
+
+
+def _on_blocking_sync(
+    history: History, sync: Method, node: BlockingNode, /, *args: Any, **kwargs: Any
+) -> Any:
+    # A crash can come before the node's task has begun the call.
+    __tracebackhide__ = True
+    with _awaiting_writes(history, node):
+        return sync(node, *args, **kwargs)
 
 
 def _describe_call(

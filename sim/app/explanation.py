@@ -13,7 +13,7 @@ from coterie.crdt.core.values import DELETED
 from coterie.sim.analysis.labels import Category, Labeler, describe_cut
 from coterie.sim.app.history import History
 from coterie.sim.app.relevance import Selection
-from coterie.sim.app.wording import abbreviate, describe, label
+from coterie.sim.app.wording import abbreviate, describe, describe_race, label
 from coterie.sim.app.writes import COUNTERS, Place, prefixes
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.faults import Faults
@@ -118,7 +118,7 @@ def _basis(shown: Selection) -> Iterator[str]:
     if not shown.is_related:
         yield "No write points to a cause: none matches the failing code's last reads or message."
     elif not shown.marked:
-        yield "No conflict points to a cause: none was found in the values concerned."
+        yield "No conflict points to a cause."
 
 
 def _omissions(history: History, shown: Selection, fault_count: int) -> Iterator[str]:
@@ -135,6 +135,14 @@ def _omissions(history: History, shown: Selection, fault_count: int) -> Iterator
     if others:
         parts = [f"{count} in {label(Place('', name))}" for name, count in others.most_common()]
         yield f"Conflicts and losses that are not marked: {_listing(parts)}."
+    # The failing code often reads only the effect of such a race, such as the list of sales.
+    races = {write.place: write for write in writes if write.races_with}
+    for write in shown.marked:
+        races.pop(write.place, None)
+    for write in list(races.values())[:MAX_VALUE_LINES]:
+        assert write.races_with is not None
+        action = f"{write.node} {describe(write, with_mark=False)}"
+        yield f"  At {write.at / SECOND:.3f} s, {action}, but {describe_race(write.races_with)}."
     if discarded := history.write_log.discarded:
         yield f"{discarded} older writes were discarded. This explanation covers only the rest."
 

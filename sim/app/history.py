@@ -24,13 +24,14 @@ from coterie.gossip import Peer
 from coterie.gossip.sharding.shard_numbers import shard_of
 from coterie.sim.app.places import read_place
 from coterie.sim.app.reads import Reads
-from coterie.sim.app.retention import EventLog
+from coterie.sim.app.retention import EventLog, remember
 from coterie.sim.app.writes import (
     AppWrite,
     Note,
     Path,
     Place,
     mark_lost_writes,
+    mark_unaware_writes,
 )
 from coterie.sim.environment.trace import NO_INDEX, Kind, Record, Trace
 
@@ -50,6 +51,8 @@ class Process:
     """What the current call or batch resets or deletes as a whole."""
     read_stamps: dict[bytes, int] = field(default_factory=dict)
     """The timestamps of the sharded entries that it has read, and not written since."""
+    read_orders: dict[Path, int] = field(default_factory=dict)
+    """When it has last read each replicated path that it has not written since."""
 
     @contextmanager
     def removing(self, place: Place) -> Iterator[None]:
@@ -71,10 +74,13 @@ class Exit:
     name: str
     how: str
     at: int
+    order: int
     saved: CausalContext
     """The updates that were on its disk."""
     has_disk: bool = True
     """Whether that disk still exists."""
+    awaited_order: int = 0
+    """When its last `sync` began, if the end of the process has interrupted that call."""
 
 
 class History(Trace):
@@ -100,7 +106,7 @@ class History(Trace):
         """The running processes, by replica."""
         self._thread = get_ident()
         self.order = count()
-        """Numbers the writes and notes."""
+        """Numbers the writes and notes, and the reads, waits and exits between them."""
         self._survivors: set[Dot] = set()
         """The writes that every running node shows at the end."""
 
@@ -135,7 +141,7 @@ class History(Trace):
         for replica, process in list(self.processes.items()):
             if process.name == name:
                 saved = process.peer.components.persistence.committed_context or CausalContext()
-                self.exits[replica] = Exit(name, how, self._clock(), saved)
+                self.exits[replica] = Exit(name, how, self._clock(), next(self.order), saved)
                 del self.processes[replica]
 
     def on_disk_lost(self, name: str) -> None:
@@ -143,10 +149,12 @@ class History(Trace):
         for ended in self.exits.values():
             ended.has_disk &= ended.name != name
 
-    def on_read(self, path: Path) -> None:
-        """Record that the calling task reads `path`."""
+    def on_read(self, path: Path, process: Process | None) -> None:
+        """Record that the calling task reads `path`, from the store of `process` if it is given."""
         if self.processes and get_ident() == self._thread:
             self.reads.add(path, self._clock())
+            if process is not None:
+                remember(process.read_orders, path, next(self.order))
 
     # Writes.
 
@@ -209,7 +217,11 @@ class History(Trace):
                 surviving.merge(ended.saved)
         for write in writes:
             if write.dot not in surviving and write.dot[0] in self.exits:
+                ended = self.exits[write.dot[0]]
                 write.destroyed_by = self._cause_of_loss(write)
+                write.is_awaited = (
+                    write.order < ended.awaited_order and write.dot not in ended.saved
+                )
 
     def _read_presence(self, running: dict[str, Peer]) -> None:
         presences = {name: peer.components.presences for name, peer in running.items()}
@@ -249,6 +261,8 @@ class History(Trace):
             return f"the loss of {write.node}'s disk"
         return f"the {ended.how} of {write.node}"
 
-    def mark_lost_writes(self) -> None:
-        """Mark the writes over which a concurrent write has prevailed."""
-        mark_lost_writes(self.writes, self._survivors)
+    def mark_conflicts(self) -> None:
+        """Mark the writes that are in conflict with another write."""
+        writes = self.writes
+        mark_lost_writes(writes, self._survivors)
+        mark_unaware_writes(writes, [(each.name, each.order) for each in self.exits.values()])

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import sys
 from itertools import compress
+from linecache import getline
 from traceback import walk_stack, walk_tb
 from types import FrameType
+from typing import NamedTuple
 
 from coterie.node.errors import leaf_exceptions
 from coterie.sim.app.pauses import current_process
@@ -23,15 +25,23 @@ SCHEDULERS = ("trio._core._run", "asyncio.events")
 LIBRARIES = ("coterie", "trio", "asyncio", "outcome", "contextlib", "collections")
 
 
+class Read(NamedTuple):
+    """When and where a task has read a path."""
+
+    at: int
+    line: int
+    """The line that the task's outermost frame was executing."""
+
+
 class Reads:
     """The latest reads of one run."""
 
     def __init__(self) -> None:
         self.names: dict[object, None] = {}
         """The names that any task has read."""
-        self._by_task: dict[FrameType, dict[Path, int]] = {}
-        """The time of each read. The key is the frame itself, because Python reuses its `id`."""
-        self._of_scenario: dict[Path, int] = {}
+        self._by_task: dict[FrameType, dict[Path, Read]] = {}
+        """The reads of each task. The key is the frame itself, because Python reuses its `id`."""
+        self._of_scenario: dict[Path, Read] = {}
 
     def add(self, path: Path, at: int) -> None:
         """Record that the calling task reads `path`."""
@@ -47,7 +57,7 @@ class Reads:
                 task = frame
         if task is not None:
             reads = self._by_task.get(task, {})
-            remember(reads, path, at, MAX_READS_PER_TASK)
+            remember(reads, path, Read(at, task.f_lineno), MAX_READS_PER_TASK)
             remember(self._by_task, task, reads, MAX_TASKS)
             remember(self.names, path[0], None)
             if current_process.get() is None:
@@ -65,9 +75,19 @@ class Reads:
         modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__))
         if not any(module.startswith("coterie.sim.app.") for module in modules):
             # The test has failed after the run, when it checked what the scenario had read.
-            return self._of_scenario
+            return {path: read.at for path, read in self._of_scenario.items()}
         reads: dict[Path, int] = {}
         for leaf in leaf_exceptions(error):
-            for frame, _ in walk_tb(leaf.__traceback__):
-                reads |= self._by_task.get(frame, {})
+            for frame, line in walk_tb(leaf.__traceback__):
+                if frame in self._by_task:
+                    reads |= _since_last_assertion(self._by_task[frame], frame, line)
         return reads
+
+
+def _since_last_assertion(reads: dict[Path, Read], frame: FrameType, line: int) -> dict[Path, int]:
+    """Return the `reads` after the last assertion above `line`, which has passed, or else all."""
+    code = frame.f_code
+    above = range(code.co_firstlineno, line)
+    passed = [n for n in above if getline(code.co_filename, n).lstrip().startswith("assert ")]
+    later = {path: read for path, read in reads.items() if read.line > max(passed, default=0)}
+    return {path: read.at for path, read in (later or reads).items()}

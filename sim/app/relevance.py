@@ -49,7 +49,7 @@ class Selection:
 
     def __init__(self, history: History, error: BaseException, faults: list[int]) -> None:
         """Choose from `history`. `faults` has the positions at which a fault began or ended."""
-        history.mark_lost_writes()
+        history.mark_conflicts()
         latest_first = history.writes[::-1]
         self._faults = faults
         self._headline, self._message, self._source = _texts(error)
@@ -62,8 +62,8 @@ class Selection:
         self.is_related = bool(self._ranks)
         related = [write for write in latest_first if write.place in self._ranks]
         related.sort(key=lambda write: self._ranks[write.place], reverse=True)
-        self.marked = self._conflicts(related)
-        """The lost or destroyed writes that are shown with their marks, the likeliest first."""
+        self.marked = self._conflicts(related, is_oversold=_is_oversold(latest_first))
+        """The writes that are shown with their marks, the likeliest first."""
         self.writes = self._choose_writes(related, self.marked)
         self.focus = next(iter(self.writes), None)
         """The write on which the report opens."""
@@ -97,7 +97,12 @@ class Selection:
         read = {path[0] for path in self.reads}
         # A key alone is weak evidence, because the same user is also a key of "last seen".
         by_key = [place for place, rank in ranks.items() if rank.key_match]
-        named_or_read = [place for place, rank in ranks.items() if rank.is_named or rank.read_order]
+        # A check that has read only some keys of a name does not depend on the other keys.
+        named_or_read = [
+            place
+            for place, rank in ranks.items()
+            if rank.read_order or (rank.is_named and place.names[0] not in read)
+        ]
         key_in_read_name = [place for place in by_key if place.names[0] in read]
         key_read_elsewhere = [place for place in by_key if place.names[0] in self._read_names]
         related = named_or_read + key_in_read_name or key_read_elsewhere
@@ -116,22 +121,34 @@ class Selection:
                     chosen[place] = ranks[place]
         return chosen
 
-    def _conflicts(self, related: list[AppWrite]) -> list[AppWrite]:
-        """Return the marked writes that match the message best."""
-        marked = [write for write in related if write.is_marked]
+    def _conflicts(self, related: list[AppWrite], *, is_oversold: bool) -> list[AppWrite]:
+        """Return the marked writes that match the message best.
+
+        Nearly every crash destroys a write. Unless the message names its key, that is no evidence
+        if the application was still waiting for the write, or if a counter has been oversold.
+        """
+        marked = [
+            write
+            for write in related
+            if write.rival
+            or (write.destroyed_by and self._ranks[write.place].key_match)
+            or (write.destroyed_by and not write.is_awaited and not is_oversold)
+        ]
         if not marked:
             return []
         first = marked[0].place
         best = [write for write in marked if self._ranks[write.place][:2] == self._ranks[first][:2]]
         if not self._ranks[first].is_named:
             best = [write for write in best if write.place.names[0] == first.names[0]]
-        return best[:MAX_MARKED_WRITES]
+        # A restart overwrites many keys, which must not displace the other kinds of conflict.
+        kinds = group_by(best, lambda write: write.overwrites is None).values()
+        return list(islice(_interleave(kinds), MAX_MARKED_WRITES))
 
     def _choose_writes(self, related: list[AppWrite], conflicts: list[AppWrite]) -> list[AppWrite]:
         """Apply the rules in order of priority, until the screen is full."""
         candidates = chain(
             conflicts,
-            _winners(conflicts),
+            [write.rival for write in conflicts if write.rival],
             [] if conflicts else _deleted_or_unconfirmed(related),
             _latest_of_each_place(related),
             *(_start_of_conflict(write, related) for write in conflicts),
@@ -189,7 +206,7 @@ def _remove_unrelated_keys(message: str) -> str:
     added = re.sub(r"\n  Common items:\n.*(\n   .*)*", "", added)
     # A count or an index would match a key that is a number.
     added = re.sub(r"\b(Omitting|contains|At index) \d+", "", added)
-    is_about_lengths = " = len(" in added
+    is_about_lengths = " = len(" in added or re.match(r"assert \d+ \S+ \d+$", added, re.MULTILINE)
     lines = added.split("\n")
     for index, line in enumerate(lines):
         # A collection that should be empty has only offending keys.
@@ -215,9 +232,11 @@ def _named_in_source(places: Iterable[Place], source: str) -> list[Place]:
     return [place for place in places if _words(place.names[0]) in source]
 
 
-def _winners(conflicts: list[AppWrite]) -> list[AppWrite]:
-    """Return the other half of each lost update."""
-    return [write.lost_to for write in conflicts if write.lost_to]
+def _is_oversold(writes: list[AppWrite]) -> bool:
+    """Return whether checked decrements have raced, and have left a counter below zero."""
+    by_place = group_by(writes, attrgetter("place")).values()
+    raced = [each for each in by_place if any(write.races_with for write in each)]
+    return any(sum(w.amount for w in each if not w.destroyed_by) < 0 for each in raced)
 
 
 def _deleted_or_unconfirmed(writes: list[AppWrite]) -> list[AppWrite]:

@@ -115,7 +115,7 @@ def _not_reproduced(result: str) -> str:
 
 
 def _has_marks(attempt: Attempt) -> bool:
-    """Return whether the failure of `attempt` concerns a lost or destroyed write."""
+    """Return whether the failure of `attempt` concerns a marked write."""
     assert attempt.run is not None
     assert attempt.error is not None
     return bool(Selection(attempt.run.history, attempt.error, faults=[]).marked)

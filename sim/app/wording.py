@@ -27,7 +27,7 @@ class Shortened(NamedTuple):
 def describe(write: AppWrite, *, with_mark: bool = True) -> str:
     """Return what `write` did, and what became of it if `with_mark` is true."""
     winner = write.lost_to
-    text = _action(write, winner and winner.value)
+    text = _action(write, write.rival and write.rival.value)
     remarks = {
         f"ttl {write.ttl:.10g} s": write.ttl,
         "the name has expired": write.is_expiry,
@@ -51,7 +51,21 @@ def describe(write: AppWrite, *, with_mark: bool = True) -> str:
         return f"{text}  <- {mark} the concurrent {rival} by {winner.node} at {at}"
     if write.destroyed_by:
         return f"{text}  <- DESTROYED by {write.destroyed_by}; no other copy survived"
+    if (earlier := write.overwrites) is not None:
+        value = abbreviate(earlier.value, write.value)
+        writer = f"an earlier process of {earlier.node} at {earlier.at / SECOND:.3f} s"
+        return f"{text}  <- OVERWRITES the unread write of {value} by {writer}"
+    if write.races_with is not None:
+        return f"{text}  <- RACES: {describe_race(write.races_with)}"
     return text
+
+
+def describe_race(missed: AppWrite) -> str:
+    """Return what the check before a change of a counter has `missed`."""
+    change = "decrement" if missed.amount < 0 else "increment"
+    return (
+        f"its check missed the concurrent {change} by {missed.node} at {missed.at / SECOND:.3f} s"
+    )
 
 
 def _action(write: AppWrite, rival: Any) -> str:

@@ -1,10 +1,11 @@
-"""The writes of a simulated application, and which of them have lost to concurrent writes."""
+"""The writes of a simulated application, and which of them are in conflict with each other."""
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import pairwise
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar
 
@@ -87,6 +88,8 @@ class AppWrite:
     ttl: float = 0
     read_stamp: int | None = None
     """For a sharded write that followed a read of its key, the timestamp that was read."""
+    read_order: int | None = None
+    """When the process had last read this place, if it has done so since its previous write."""
     is_removal: bool = False
     """Whether the write only removes what its writer had seen, and has no timestamp."""
     is_expiry: bool = False
@@ -95,11 +98,22 @@ class AppWrite:
     """The concurrent write that prevailed, although its writer had not seen this write."""
     destroyed_by: str = ""
     """The event after which no node had this write."""
+    is_awaited: bool = False
+    """Whether the process was killed while it waited in `sync` for this write."""
+    overwrites: AppWrite | None = None
+    """The write of an ended process that this write has replaced without reading it."""
+    races_with: AppWrite | None = None
+    """For a checked change of a counter, a similar change that the check has missed."""
 
     @property
     def is_marked(self) -> bool:
-        """Whether the write was lost or destroyed."""
-        return bool(self.lost_to or self.destroyed_by)
+        """Whether the write was destroyed, or is in conflict with another write."""
+        return bool(self.rival or self.destroyed_by)
+
+    @property
+    def rival(self) -> AppWrite | None:
+        """The other write of the conflict."""
+        return self.lost_to or self.overwrites or self.races_with
 
     def has_expired(self, at: int) -> bool:
         """Return whether the write's TTL has passed at the time `at`."""
@@ -175,6 +189,44 @@ def mark_lost_writes(all_writes: list[AppWrite], survivors: set[Dot]) -> None:
                     # The later delete repeats the earlier delete.
                     write.lost_to = None
                     rival.lost_to = rival.lost_to or write
+
+
+def mark_unaware_writes(all_writes: list[AppWrite], exits: list[tuple[str, int]]) -> None:
+    """Set `overwrites` and `races_with`. `exits` has the node and the order of each process's end.
+
+    The merge loses nothing in these conflicts, but the application has acted on wrong knowledge.
+    """
+    kept = [write for write in all_writes if not (write.destroyed_by or write.is_expiry)]
+    for place, writes in group_by(kept, attrgetter("place")).items():
+        if place.kind in ("counter", "gcounter"):
+            checked = [w for w in writes if w.read_order is not None and not w.is_removal]
+            for write in checked:
+                missed = [w for w in _nearby(write, checked) if _check_has_missed(write, w)]
+                write.races_with = missed[-1] if missed else None
+        elif place.kind in LAST_WRITER_WINS:
+            for earlier, write in pairwise(writes):
+                # Nodes that share a key, as in a "last seen" map, overwrite it on purpose.
+                if earlier.node != writes[0].node:
+                    break
+                if _replaces_unread(write, earlier) and any(
+                    node == earlier.node and earlier.order < end < write.order
+                    for node, end in exits
+                ):
+                    write.overwrites = earlier
+
+
+def _check_has_missed(write: AppWrite, other: AppWrite) -> bool:
+    """Return whether `other` changed the counter likewise before `write`, unknown to its check."""
+    if other.order > write.order or (other.amount < 0) != (write.amount < 0):
+        return False
+    return not write.has_seen(other) or other.order > (write.read_order or 0)
+
+
+def _replaces_unread(write: AppWrite, earlier: AppWrite) -> bool:
+    """Return whether `write` has replaced the value of `earlier`, which its writer had not read."""
+    if write.value is DELETED or earlier.value is DELETED or earlier.has_expired(write.at):
+        return False
+    return write.read_order is None and write.read_stamp is None and write.has_seen(earlier)
 
 
 def _replaced_knowingly(ranked: list[AppWrite], writes: list[AppWrite]) -> Iterator[AppWrite]:
