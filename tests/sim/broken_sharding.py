@@ -18,6 +18,7 @@ from coterie.gossip.sharding.replica_handoff import ReplicaHandoff
 from coterie.gossip.sharding.replicas import ShardReplicas
 from coterie.gossip.sharding.round_planning import RoundPlanner
 from coterie.gossip.sharding.write_replication import WriteReplicator
+from tests.sim.broken_collection import keep_no_late_deletes
 
 
 def drops_replica_without_handoff(patch):
@@ -90,6 +91,7 @@ def read_ignores_own_writes(patch):
 
 def purges_tombstones_despite_absent_members(patch):
     """Purge tombstones after the usual retention, even while a member is absent."""
+    keep_no_late_deletes(patch)
     original = ShardExpiry.tombstone_bound
     patch.setattr(ShardExpiry, "tombstone_bound", lambda self, _: original(self, ()))
 

@@ -68,6 +68,9 @@ class LatePuts(Scenario):
             await self._clients.sync(deleter, 1)
             if variant == "second absence":
                 self._clients.ledger.write(deleter, _make_tombstones, "second", HORIZON_EVENTS // 2)
+            elif variant in ("force-leave", "restart of the others"):
+                # These displace the deletes kept for a late return, so only the wait helps.
+                self._clients.ledger.write(deleter, _make_tombstones, "later", HORIZON_EVENTS // 4)
             elif random.random() < 0.5:
                 self._clients.maps.flood(deleter)
             await self._encourage_collection(variant, absent)
