@@ -60,7 +60,7 @@ def broadcast_and_ack(message: Message) -> None:
     """
     try:
         node.broadcast("from the queue", message.body)
-    # The message exceeds the 64 KiB limit for broadcasts.
+    # The message exceeds the size limit for broadcasts.
     except ValueError:
         message.reject()
         return

@@ -2,7 +2,7 @@
 
 The Byzantine member holds the cluster secret and its own signing key, but no other member's key.
 Each lie is a modified copy of the liar's record of the victim.
-`docs/reference/guarantees/membership.md` describes the harm that such a member can and cannot do.
+`docs/explanation/threat-model.md` describes the harm that such a member can and cannot do.
 """
 
 from __future__ import annotations

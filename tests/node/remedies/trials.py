@@ -1,4 +1,4 @@
-"""Steps for the tests of the remedies in `docs/reference/guarantees/exceptions.md`.
+"""Steps for the tests of the remedies that the manual gives under "Limits".
 
 Each scenario triggers one exception, and returns what the application observes. One test runs the
 scenario without the remedy, which proves that the scenario reaches the fault. Another test follows
