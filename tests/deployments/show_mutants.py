@@ -324,9 +324,6 @@ SCENARIO_MUTANTS = {
             "self.pending_wills[replica] = will",
             "self.pending_wills[replica] = will; self._heirs[replica] = heir",
         ),
-        "first-sale-rewrites-the-inherited-row": Bug(
-            "crdt.types.bounded_counter:BoundedCounter._move", "== [name]", "is None"
-        ),
     },
     "bursts": {
         "backup-has-the-limits-of-a-message": Bug(

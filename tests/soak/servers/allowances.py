@@ -8,9 +8,6 @@
 5. The logs may have the errors that `remove_allowed_errors` removes, and no others.
 6. A service gets `STOP_SECONDS` to stop. Celery gets no call while it stops, because its workers
    abort their tasks on `SIGTERM`. `tasks.py` repairs a race in Celery's own shutdown.
-7. A site without `data_dir` never stops both services, and its agent is never killed.
-8. A job from another directory that finds no agent has only the data of its own directory. Until
-   the site has started, such a job only starts a session.
 """
 
 import re

@@ -55,8 +55,7 @@ class Setup(NamedTuple):
 
     def list_operations(self):
         """Return the names of the methods of `History` that apply to this setup."""
-        names = ["restart", "crash"] if self.has_data_dir else []
-        names += ["kill_worker", "pause", "run_command", "run_pool", "replace"]
+        names = ["restart", "crash", "kill_worker", "pause", "run_command", "run_pool", "replace"]
         if self.server.startswith("gunicorn"):
             names += ["reload", "resize", "upgrade"]
         # If uvicorn also recycles workers, their exits do not show that it has handled a signal.
@@ -64,8 +63,7 @@ class Setup(NamedTuple):
             names += ["reload", "resize"]
         if self.storage != "embedded":
             names += ["restart_server", "restart_tasks"] * 2
-            if self.has_data_dir:
-                names += ["kill_agent", "run_job", "run_job_first"]
+            names += ["kill_agent", "run_job", "run_job_first"]
         if self.max_requests:
             names.append("recycle")
         return names
@@ -263,7 +261,7 @@ class History:
             self._checker.write(command)
 
     def _run_job(self):
-        """Run a command for which the relative `data_dir` leads to another directory."""
+        """Run a command in another working directory than that of the site."""
         return self._site.run_command(self._random.choice(JOB_DIRECTORIES))
 
     def run_job(self):
@@ -275,10 +273,10 @@ class History:
             self._checker.write(job)
 
     def run_job_first(self):
-        """Start the site while a job runs, so that the first agent has the job's directory."""
+        """Start the site while a job runs, so that the job starts the first agent."""
         self.stop()
         with self._run_job() as job:
-            self._checker.log_in(job)
+            self._write_and_check(job, [job])
             self.start()
             with self._occupy(1) as (worker,):
                 self._write_and_check(worker, [job])

@@ -71,7 +71,7 @@ class Site:
         self.host.environment |= {
             "SOAK_APPLICATION": self.host.application,
             "SOAK_STORAGE": setup.storage,
-            "SOAK_DATA_DIR": "data" if setup.has_data_dir else "",
+            "SOAK_DATA_DIR": str(directory / "data") if setup.has_data_dir else "",
             "XDG_RUNTIME_DIR": str(directory),
         }
         self.file_names = map("socket-{}".format, count())
