@@ -24,11 +24,13 @@ class Imbalances(NamedTuple):
     overspent: Counter[str]
     orphaned: Counter[str]
     """The rights without a holder. The restored rights of another cluster do not count."""
+    restored: Counter[str]
+    """The rights that were restored from another cluster, and that no member has taken."""
 
 
 async def find_imbalances(peer: Peer) -> Imbalances:
     """Examine all bounded counters of `peer`, and let other tasks run meanwhile."""
-    found = Imbalances(Counter(), Counter())
+    found = Imbalances(Counter(), Counter(), Counter())
     if not peer.store.queues.has_seen_rights:
         return found
     imports = Imports.load(peer.store)
@@ -36,10 +38,12 @@ async def find_imbalances(peer: Peer) -> Imbalances:
     for count, counter in enumerate(peer.store.values_of_type(BoundedCounter), 1):
         if counter is not None and (total := counter._sum(VALUE)) < 0:
             found.overspent[_path_of(counter)] = -total
-        elif counter is not None and not foreign.issuperset(_writers_of(counter)):
+        elif counter is not None and foreign.issuperset(_writers_of(counter)):
+            found.restored.update({_path_of(counter): total} if total else {})
+        elif counter is not None:
             for holder, rights in peer.components.rights.orphans.rights_in(counter).items():
-                if holder not in foreign:
-                    found.orphaned[_path_of(counter)] += rights
+                amounts = found.restored if holder in foreign else found.orphaned
+                amounts[_path_of(counter)] += rights
         if count % VALUES_PER_CHECKPOINT == 0:
             await trio.lowlevel.checkpoint()
     return found

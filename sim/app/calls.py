@@ -15,13 +15,16 @@ from typing import Any
 import trio
 
 from coterie import crdt, gossip
+from coterie.crdt.core.keys import encode_key
 from coterie.crdt.core.schema import TYPES
 from coterie.crdt.core.values import DELETED
 from coterie.crdt.store.guarded import locked_subclass
+from coterie.gossip.sharding.names import map_prefix
 from coterie.node import BlockingNode, Node
 from coterie.node.coordination.leadership import Candidate
 from coterie.node.coordination.presence import Presence
 from coterie.node.coordination.sharded import ShardedMap, ShardedValues
+from coterie.node.data.typed_values import TypedMap, TypedRegister
 from coterie.node.internal_api import election_of, location_of, store_behind
 from coterie.node.messaging import Messaging
 from coterie.sim.app.history import History
@@ -73,6 +76,8 @@ def recording_calls(history: History) -> Iterator[None]:
         (READS, partial(_on_read, 0)),
         (KEY_READS, partial(_on_read, 1)),
         (WAITS, _on_wait),
+        ({TypedMap: "_dump", TypedRegister: "set"}, _on_typed_write),
+        ({ShardedMap: "_peek"}, _on_typed_shard_write),
         ({Node: "sync"}, _on_sync),
         ({BlockingNode: "sync"}, _on_blocking_sync),
         ({crdt.PNCounter: "reset", crdt.ORMap: "delete"}, _on_removal),
@@ -130,6 +135,32 @@ def _on_read(
     if path and all(isinstance(part, str | bytes) for part in path):
         history.on_read(path, process)
     return read(value, *args, **kwargs)
+
+
+def _on_typed_write(history: History, write: Method, /, *args: Any, **kwargs: Any) -> Any:
+    """Ignore that a typed write reads the entry, because the application never sees the result."""
+    __tracebackhide__ = True
+    history.ignores_reads = True
+    try:
+        return write(*args, **kwargs)
+    finally:
+        history.ignores_reads = False
+
+
+async def _on_typed_shard_write(
+    history: History, read: Method, entries: ShardedMap, key: str | bytes, timeout: Any
+) -> Any:
+    """Ignore that a typed write reads a sharded entry, and keep what the application has read."""
+    __tracebackhide__ = True
+    process = history.process_of(store_behind(entries))
+    stamps = process.read_stamps if process else {}
+    stamp = stamps.get(full_key := map_prefix(entries.name) + encode_key(key))
+    try:
+        return await read(entries, key, timeout)
+    finally:
+        stamps.pop(full_key, None)
+        if stamp is not None:
+            stamps[full_key] = stamp
 
 
 def _on_removal(history: History, remove: Method, value: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -26,12 +26,14 @@ from coterie.sim.app.places import read_place
 from coterie.sim.app.reads import Reads
 from coterie.sim.app.retention import EventLog, remember
 from coterie.sim.app.writes import (
+    COUNTERS,
     AppWrite,
     Note,
     Path,
     Place,
     mark_lost_writes,
     mark_unaware_writes,
+    prefixes,
 )
 from coterie.sim.environment.trace import NO_INDEX, Kind, Record, Trace
 
@@ -52,7 +54,18 @@ class Process:
     read_stamps: dict[bytes, int] = field(default_factory=dict)
     """The timestamps of the sharded entries that it has read, and not written since."""
     read_orders: dict[Path, int] = field(default_factory=dict)
-    """When it has last read each replicated path that it has not written since."""
+    """When it has last read each replicated path."""
+    write_orders: dict[Path, int] = field(default_factory=dict)
+
+    def take_read_order(self, write: AppWrite) -> int | None:
+        """Return when the place of `write` was read, if that was after its previous write."""
+        path = write.place.path
+        # Reading a whole ormap checks its counters, but listing a map does not check each key.
+        paths = prefixes(path) if write.place.kind in COUNTERS else [path]
+        order = max(self.read_orders.get(each, -1) for each in paths)
+        previous = self.write_orders.get(path, -1)
+        remember(self.write_orders, path, write.order)
+        return order if order > previous else None
 
     @contextmanager
     def removing(self, place: Place) -> Iterator[None]:
@@ -94,6 +107,7 @@ class History(Trace):
         self.write_log = EventLog[AppWrite](MAX_WRITES)
         self.notes = EventLog[Note](MAX_NOTES)
         self.reads = Reads()
+        self.ignores_reads = False
         self.ended_at: int | None = None
         """When `finish` was first called. Nothing is recorded afterwards."""
         self.values: dict[str, dict[Place, Any]] = {}
@@ -151,7 +165,7 @@ class History(Trace):
 
     def on_read(self, path: Path, process: Process | None) -> None:
         """Record that the calling task reads `path`, from the store of `process` if it is given."""
-        if self.processes and get_ident() == self._thread:
+        if self.processes and get_ident() == self._thread and not self.ignores_reads:
             self.reads.add(path, self._clock())
             if process is not None:
                 remember(process.read_orders, path, next(self.order))

@@ -7,6 +7,7 @@ also in the traceback of an exception that ends the task.
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
 from itertools import compress
 from linecache import getline
 from traceback import walk_stack, walk_tb
@@ -26,11 +27,11 @@ LIBRARIES = ("coterie", "trio", "asyncio", "outcome", "contextlib", "collections
 
 
 class Read(NamedTuple):
-    """When and where a task has read a path."""
+    """What a task has read, and where."""
 
-    at: int
-    line: int
-    """The line that the task's outermost frame was executing."""
+    path: Path
+    lines: tuple[tuple[str, int], ...]
+    """The file and line of each frame of application code, from the innermost to the outermost."""
 
 
 class Reads:
@@ -39,14 +40,15 @@ class Reads:
     def __init__(self) -> None:
         self.names: dict[object, None] = {}
         """The names that any task has read."""
-        self._by_task: dict[FrameType, dict[Path, Read]] = {}
-        """The reads of each task. The key is the frame itself, because Python reuses its `id`."""
-        self._of_scenario: dict[Path, Read] = {}
+        self._by_task: dict[FrameType, dict[Read, int]] = {}
+        """The time of each read. The key is the frame itself, because Python reuses its `id`."""
+        self._of_scenario: dict[Read, int] = {}
 
     def add(self, path: Path, at: int) -> None:
         """Record that the calling task reads `path`."""
         task = None
-        for frame, _ in walk_stack(sys._getframe(1)):
+        lines = []
+        for frame, line in walk_stack(sys._getframe(1)):
             module = frame.f_globals.get("__name__", "")
             if module in SCHEDULERS:
                 break
@@ -55,9 +57,10 @@ class Reads:
                 return
             if module.partition(".")[0] not in LIBRARIES:
                 task = frame
+                lines.append((frame.f_code.co_filename, line))
         if task is not None:
             reads = self._by_task.get(task, {})
-            remember(reads, path, Read(at, task.f_lineno), MAX_READS_PER_TASK)
+            remember(reads, Read(path, tuple(lines)), at, MAX_READS_PER_TASK)
             remember(self._by_task, task, reads, MAX_TASKS)
             remember(self.names, path[0], None)
             if current_process.get() is None:
@@ -75,19 +78,34 @@ class Reads:
         modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__))
         if not any(module.startswith("coterie.sim.app.") for module in modules):
             # The test has failed after the run, when it checked what the scenario had read.
-            return {path: read.at for path, read in self._of_scenario.items()}
+            return _by_path(self._of_scenario.items())
         reads: dict[Path, int] = {}
         for leaf in leaf_exceptions(error):
-            for frame, line in walk_tb(leaf.__traceback__):
-                if frame in self._by_task:
-                    reads |= _since_last_assertion(self._by_task[frame], frame, line)
+            stack = list(walk_tb(leaf.__traceback__))
+            failed = {(frame.f_code.co_filename, line) for frame, line in stack}
+            for frame, line in stack:
+                recorded = self._by_task.get(frame, {}).items()
+                own = [(read, at) for read, at in recorded if not _is_harmless(read, failed)]
+                passed = _last_assertion(frame, line) if own else 0
+                reads |= _by_path([(r, at) for r, at in own if r.lines[-1][1] > passed] or own)
         return reads
 
 
-def _since_last_assertion(reads: dict[Path, Read], frame: FrameType, line: int) -> dict[Path, int]:
-    """Return the `reads` after the last assertion above `line`, which has passed, or else all."""
+def _by_path(reads: Iterable[tuple[Read, int]]) -> dict[Path, int]:
+    paths: dict[Path, int] = {}
+    for read, at in reads:
+        remember(paths, read.path, at)
+    return paths
+
+
+def _is_harmless(read: Read, failed: set[tuple[str, int]]) -> bool:
+    """Return whether `read` has only served a `print`, or an assertion that has passed."""
+    others = (getline(*line).lstrip() for line in read.lines if line not in failed)
+    return any(text.startswith(("assert ", "print(")) for text in others)
+
+
+def _last_assertion(frame: FrameType, line: int) -> int:
+    """Return the number of the last line above `line` in `frame` with an assertion, or 0."""
     code = frame.f_code
-    above = range(code.co_firstlineno, line)
-    passed = [n for n in above if getline(code.co_filename, n).lstrip().startswith("assert ")]
-    later = {path: read for path, read in reads.items() if read.line > max(passed, default=0)}
-    return {path: read.at for path, read in (later or reads).items()}
+    above = reversed(range(code.co_firstlineno, line))
+    return next((n for n in above if getline(code.co_filename, n).lstrip()[:7] == "assert "), 0)

@@ -62,7 +62,7 @@ class Selection:
         self.is_related = bool(self._ranks)
         related = [write for write in latest_first if write.place in self._ranks]
         related.sort(key=lambda write: self._ranks[write.place], reverse=True)
-        self.marked = self._conflicts(related, is_oversold=_is_oversold(latest_first))
+        self.marked = self._conflicts(related, _oversold(latest_first))
         """The writes that are shown with their marks, the likeliest first."""
         self.writes = self._choose_writes(related, self.marked)
         self.focus = next(iter(self.writes), None)
@@ -121,19 +121,12 @@ class Selection:
                     chosen[place] = ranks[place]
         return chosen
 
-    def _conflicts(self, related: list[AppWrite], *, is_oversold: bool) -> list[AppWrite]:
-        """Return the marked writes that match the message best.
-
-        Nearly every crash destroys a write. Unless the message names its key, that is no evidence
-        if the application was still waiting for the write, or if a counter has been oversold.
-        """
-        marked = [
-            write
-            for write in related
-            if write.rival
-            or (write.destroyed_by and self._ranks[write.place].key_match)
-            or (write.destroyed_by and not write.is_awaited and not is_oversold)
-        ]
+    def _conflicts(self, related: list[AppWrite], oversold: set[Place]) -> list[AppWrite]:
+        """Return the marked writes that match the message best."""
+        marked = [write for write in related if self._is_suspect(write, oversold)]
+        # A word of the message is weaker evidence than a read.
+        read = {path[0] for path in self.reads}
+        marked = [write for write in marked if write.place.names[0] in read] or marked
         if not marked:
             return []
         first = marked[0].place
@@ -143,6 +136,17 @@ class Selection:
         # A restart overwrites many keys, which must not displace the other kinds of conflict.
         kinds = group_by(best, lambda write: write.overwrites is None).values()
         return list(islice(_interleave(kinds), MAX_MARKED_WRITES))
+
+    def _is_suspect(self, write: AppWrite, oversold: set[Place]) -> bool:
+        """Return whether what happened to the related `write` is evidence for the failure."""
+        if self._ranks[write.place].key_match and write.is_marked:
+            return True
+        if write.destroyed_by:
+            # Nearly every crash destroys a write.
+            return not (write.is_awaited or oversold)
+        if write.races_with and oversold:
+            return write.place in oversold
+        return write.is_marked
 
     def _choose_writes(self, related: list[AppWrite], conflicts: list[AppWrite]) -> list[AppWrite]:
         """Apply the rules in order of priority, until the screen is full."""
@@ -232,11 +236,13 @@ def _named_in_source(places: Iterable[Place], source: str) -> list[Place]:
     return [place for place in places if _words(place.names[0]) in source]
 
 
-def _is_oversold(writes: list[AppWrite]) -> bool:
-    """Return whether checked decrements have raced, and have left a counter below zero."""
-    by_place = group_by(writes, attrgetter("place")).values()
-    raced = [each for each in by_place if any(write.races_with for write in each)]
-    return any(sum(w.amount for w in each if not w.destroyed_by) < 0 for each in raced)
+def _oversold(writes: list[AppWrite]) -> set[Place]:
+    """Return the counters that have ended below zero after a race of checked decrements."""
+    return {
+        place
+        for place, own in group_by(writes, attrgetter("place")).items()
+        if any(w.races_with for w in own) and sum(w.amount for w in own if not w.destroyed_by) < 0
+    }
 
 
 def _deleted_or_unconfirmed(writes: list[AppWrite]) -> list[AppWrite]:

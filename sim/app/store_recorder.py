@@ -133,7 +133,7 @@ class StoreRecorder:
         write = self._history.new_write(
             self._process.name, place, DELETED, stamp, dot, self._seen, key
         )
-        write.read_order = self._process.read_orders.pop(place.path, None)
+        write.read_order = self._process.take_read_order(write)
         is_past_deadline = any(map(key.startswith, store.hidden.names))
         write.is_expiry = is_past_deadline and not is_whole and not store.is_visible(key)
         if place.kind in COUNTERS:

@@ -71,3 +71,4 @@ def test_working_directory_does_not_name_the_application(tmp_path):
     command = [sys.executable, "-c", WORKER]
     done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, check=False)
     assert b"application: is required for the adapters" in done.stderr
+    assert f"for a site of 0.13.0 to {f'adapters {tmp_path}'!r}".encode() in done.stderr

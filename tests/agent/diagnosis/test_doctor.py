@@ -422,6 +422,23 @@ async def test_rights_of_a_primary_are_not_reported_on_its_standby(tmp_path):
         assert await findings_of(node, "data.rights") == []
 
 
+async def test_restored_rights_are_noted_until_a_member_takes_them(tmp_path):
+    async def notes():
+        found = (await examine(node))["notes"]
+        return [each["what"] for each in found if each["check"] == "restored"]
+
+    async with Node(config("lost")) as node:
+        node.bounded("stock").increment(10)
+        await node.backup(tmp_path / "backup")
+    async with Node(config("new")) as node:
+        serve_stats(node)
+        await node.restore(tmp_path / "backup")
+        assert await notes() == ["no member can spend these restored rights: 10 of 'stock'"]
+        await node.restore(tmp_path / "backup", take_rights=True)
+        await eventually(lambda: node.bounded("stock").rights == 10)
+        assert await notes() == []
+
+
 async def test_overspent_bounded_counter_is_reported():
     async with Node(config("one")) as node:
         serve_stats(node)

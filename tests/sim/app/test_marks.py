@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from dataclasses import asdict, dataclass
 from functools import partial
 from itertools import count
 
@@ -23,20 +24,28 @@ def marks(lines):
     return [line.split(" s ")[1].split(" at ")[0] for line in lines if "<-" in line]
 
 
+@dataclass
+class Sale:
+    text: str
+
+
+@pytest.mark.parametrize("is_typed", [False, True])
 @pytest.mark.parametrize("kind", ["map", "sharded"])
-def test_receipt_numbers_that_restart_after_a_crash_overwrite_earlier_sales(kind):
+def test_receipt_numbers_that_restart_after_a_crash_overwrite_earlier_sales(kind, is_typed):
     sold = []
+    options = {"type": Sale} if is_typed else {}
 
     async def program(node):
         await node.wait_ready(timeout=60)
         for receipt in range(1, 3):
             await trio.sleep(1)
-            key, value = f"{node.name}-{receipt}", f"sale {len(sold)}"
+            key, value = f"{node.name}-{receipt}", Sale(f"sale {len(sold)}")
+            value = value if is_typed else asdict(value)
             sold.append(value)
             if kind == "map":
-                node.map("sales")[key] = value
+                node.map("sales", **options)[key] = value
             else:
-                await node.sharded("sales").put(key, value)
+                await node.sharded("sales", **options).put(key, value)
             node.map("status")[node.name] = receipt
 
     async def main():
@@ -52,9 +61,9 @@ def test_receipt_numbers_that_restart_after_a_crash_overwrite_earlier_sales(kind
             assert stored == len(sold)
 
     lines = explain(main)
-    assert [mark.split(" of 'sale ")[0] for mark in marks(lines)] == [
-        "n1 sales['n1-1'] = 'sale 4' <- OVERWRITES the unread write",
-        "n1 sales['n1-2'] = 'sale 5' <- OVERWRITES the unread write",
+    assert [mark.split(" of {")[0] for mark in marks(lines)] == [
+        "n1 sales['n1-1'] = {'text': 'sale 4'} <- OVERWRITES the unread write",
+        "n1 sales['n1-2'] = {'text': 'sale 5'} <- OVERWRITES the unread write",
     ]
     assert all("by an earlier process of n1" in mark for mark in marks(lines))
     assert sum("n1 sales['n1-1'] =" in line for line in lines) == 2
@@ -221,3 +230,51 @@ def test_conflict_on_another_key_than_the_asserted_one_is_not_blamed():
             assert is_right, "too few points"
 
     assert not marks(explain(main))
+
+
+async def sell_from_an_ormap(cluster):
+    """Oversell tea, while milk has a harmless race and a heartbeat loses a write."""
+    await cluster.converged(30)
+    for product, amount in ("milk", 100), ("tea", 1):
+        cluster["n0"].ormap("stock").counter(product).increment(amount)
+    await trio.sleep(1)
+    cluster.partition({"n0"})
+    for name in cluster.names:
+        stock = cluster[name].ormap("stock")
+        for product, left in stock.value.items():
+            if left > 0:
+                stock.counter(product).decrement()
+    await collide(cluster, "heartbeat", "last")
+
+
+async def fail_with_a_word_of_another_name(node):
+    assert node.ormap("stock")["tea"] >= 0, "oversold since the last heartbeat"
+
+
+async def fail_for_any_product(node):
+    is_right = all(left >= 0 for left in node.ormap("stock").value.values())
+    assert is_right
+
+
+async def fail_after_a_print_and_a_passed_assertion(node):
+    left = node.ormap("stock")["tea"]
+    assert node.map("heartbeat")["last"]
+    print(node.ormap("stock")["tea"], node.map("heartbeat").value)
+    assert left >= 0
+
+
+@pytest.mark.parametrize(
+    "check",
+    [
+        fail_with_a_word_of_another_name,
+        fail_for_any_product,
+        fail_after_a_print_and_a_passed_assertion,
+    ],
+)
+def test_only_the_oversold_counter_of_an_ormap_is_blamed(check):
+    async def main():
+        async with SimulatedCluster(2) as cluster:
+            await sell_from_an_ormap(cluster)
+            await check(cluster["n0"])
+
+    assert marks(explain(main)) == [f"n1 stock['tea'] -= 1 (now reads 0) <- RACES: {MISSED}"]
