@@ -21,9 +21,6 @@ from coterie.node.logs.events import OTHER, event_of, log_event
 ROOT = Path(__file__).parents[3]
 LEVELS = {"info", "warning", "error", "exception", "critical", "log"}
 
-EVENT_PATTERN = r"`([a-z_.]+)`(?: \(([\w, ]+)\))?"
-"""An event in the manual, followed by its fields in parentheses if it has any."""
-
 
 @pytest.fixture(scope="module")
 def calls():
@@ -83,11 +80,8 @@ def test_name_conflict_event_has_both_addresses():
 
 def test_manual_lists_all_events_and_fields(calls):
     text = (ROOT / "docs" / "reference" / "log-events.md").read_text("utf-8")
-    alerts = re.findall(rf"^\| {EVENT_PATTERN} \|", text, re.MULTILINE)
-    lists = text.partition("\n## Other events\n")[2].split("\n\n")[1]
-    listed = alerts + re.findall(EVENT_PATTERN, lists)
-    documented = {event: {*re.findall(r"\w+", fields)} for event, fields in listed}
-    assert len(documented) == len(listed), "an event is listed twice"
+    _, _, table = text.partition("| Event | Fields |")
+    rows = dict(re.findall(r"^\| `([a-z_.]+)` \|(.*?)\|", table, re.MULTILINE))
     expected = {OTHER: set()}
     for _, call in calls:
         match call:
@@ -99,4 +93,4 @@ def test_manual_lists_all_events_and_fields(calls):
             format_warning(OperatorWarning(kind, Address("::1", 1), "a")).extra
         )
         expected.setdefault(name, set()).update(fields)
-    assert documented == expected
+    assert {event: {*re.findall(r"`(\w+)`", values)} for event, values in rows.items()} == expected
