@@ -15,14 +15,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from coterie.adapters.host_agent import files
 from coterie.bench.agents import (
-    POLL_SECONDS,
     Agent,
     Agents,
     release_command,
@@ -45,14 +43,6 @@ from coterie import BlockingNode, Config
 with BlockingNode(Config.local(sys.argv[1], data_dir=sys.argv[2], secret_file=sys.argv[3])):
     print(flush=True)
     sys.stdin.read()
-"""
-
-
-SETTINGS = """
-from coterie import Config
-from coterie.adapters import HostAgent, use
-
-use(HostAgent(Config.local({!r})))
 """
 
 
@@ -183,7 +173,6 @@ def run_case(data: Data, directory: Path, *, has_key: bool) -> Iterator[tuple[st
         yield "second embedded worker", worker_peak(directory, "workers", count=2)
         # A worker takes a subdirectory, so the agent's database is not its own.
         yield "merge of an unused directory", worker_peak(directory, "empty", count=1)
-        yield "stop of a host agent without data_dir", host_agent_peak(directory)
 
 
 def worker_peak(directory: Path, data_dir: str, count: int) -> float:
@@ -200,30 +189,6 @@ def worker_peak(directory: Path, data_dir: str, count: int) -> float:
             worker.stdout.readline()
             pids.append(worker.pid)
         return peak_of(pids[-1])
-
-
-def host_agent_peak(directory: Path) -> float:
-    """Return the peak of a stopping host agent, plus the files that it leaves in memory."""
-    application = f"bench-memory-{os.getpid()}"
-    (directory / "settings.py").write_text(SETTINGS.format(application), "utf-8")
-    command = [sys.executable, "-m", "coterie", "host-agent", "settings"]
-    with subprocess.Popen(command, cwd=directory, stderr=subprocess.DEVNULL) as agent:
-        try:
-            run_command("--application", application, "wait", "--for", "ready")
-            run_command("--application", application, "restore", str(directory / "backup"))
-        finally:
-            agent.terminate()
-        peak = 0.0
-        # A process that has exited has no memory fields.
-        with suppress(IndexError):
-            while True:
-                peak = status_mib(agent.pid, "VmHWM")
-                time.sleep(POLL_SECONDS)
-    snapshots = files.paths_of(application, files.SNAPSHOT)
-    peak += sum(path.stat().st_size for path in snapshots if path.exists()) / 2**20
-    for path in snapshots:
-        shutil.rmtree(path.parent)
-    return peak
 
 
 def measure(progress: Progress, *, full: bool = False, only: str = "") -> Iterator[Measurement]:

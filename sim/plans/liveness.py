@@ -282,6 +282,9 @@ def check_rights(sim: Simulation, core: Sequence[Host]) -> None:
         # A member that lost its disk and took a new name leaves its old name in the failed state.
         for name in host.process.components.roster.failed():
             host.process.force_leave(name, host.clocks.monotonic())
+        # The rights on the lost disk of a member with `keep_rights` are taken only by its name.
+        for name in host.process.components.rights.keepers.absent_names():
+            host.process.force_leave(name, host.clocks.monotonic(), disk_gone=True)
         host.process.take_orphaned_rights(host.clocks.monotonic())
         sim._driver.perform(host, host.process, host.clocks.monotonic())
         sim.run(QUIET_PROBE_INTERVALS)
