@@ -13,7 +13,7 @@ from coterie.gossip.effects import OperatorWarning
 from coterie.node.context import NodeContext
 from coterie.node.diagnosis.warning_messages import (
     ERROR_KINDS,
-    UNSET_KEY_HINT,
+    GENERATED_SECRET_HINT,
     format_name_conflict,
     format_warning,
     port_hint,
@@ -61,7 +61,7 @@ class EffectLog:
         hint = port_hint(warning, self._node.config.cluster, self._resources.well_known_ports)
         is_generated = self._options.has_generated_secret and self._resources.group is None
         if warning.kind == "remote cannot decrypt" and is_generated:
-            hint += UNSET_KEY_HINT
+            hint += GENERATED_SECRET_HINT
         text, extra = format_warning(warning, hint)
         # An agent cannot be reached with `--application`.
         if self._node.config.application is not None and self._is_application_node:

@@ -39,7 +39,8 @@ async def find_imbalances(peer: Peer) -> Imbalances:
         if counter is not None and (total := counter._sum(VALUE)) < 0:
             found.overspent[_path_of(counter)] = -total
         elif counter is not None and foreign.issuperset(_writers_of(counter)):
-            found.restored.update({_path_of(counter): total} if total else {})
+            if total:
+                found.restored[_path_of(counter)] = total
         elif counter is not None:
             for holder, rights in peer.components.rights.orphans.rights_in(counter).items():
                 amounts = found.restored if holder in foreign else found.orphaned
