@@ -153,7 +153,7 @@ class _CoterieMixin:
             if attachments := fields[1:]:
                 message["args"] = Packet.reconstruct_binary(message["args"], attachments)
             return dict(message)
-        except (CrdtError, LookupError, TypeError, ValueError):
+        except CrdtError, LookupError, TypeError, ValueError:
             log.debug("dropped a malformed Socket.IO message of %s bytes", len(data))
             return {}
 

@@ -123,7 +123,8 @@ class Servers:
             site["redis"] = redis.get_connection_kwargs()["path"]
             store_in_redis(redis, idle)
         else:
-            store_in_data_dir(Config.local(**configs[0] | {"join": []}), idle)
+            settings: dict[str, Any] = {**configs[0], "join": []}
+            store_in_data_dir(Config.local(**settings), idle)
         self.hosts: list[Host] = []
         for number, config in enumerate(configs):
             host = Host(directory / str(number), site | {"config": config}, workers // setup.hosts)

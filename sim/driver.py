@@ -40,10 +40,6 @@ from coterie.sim.operator_state import OperatorState
 from coterie.sim.recorder import Recorder
 from coterie.sim.transit import Transit
 
-# These are the most frequent kinds of event. On Python 3.11, an enum lookup costs more than a call.
-DELIVER = Kind.DELIVER
-WAKE = Kind.WAKE
-
 
 class Driver:
     """Runs the processes of a simulation.
@@ -126,11 +122,11 @@ class Driver:
             outcome = Kind.VANISH
             self.fault_counts["inbox full"] += 1
         else:
-            outcome = DELIVER
+            outcome = Kind.DELIVER
         self.recorder.cause = self.trace.record(
             self.queue.now, outcome, host.index, sender.index, datagram, cause
         )
-        if outcome is DELIVER:
+        if outcome is Kind.DELIVER:
             if is_busy:
                 self._add_to_inbox(host, datagram, source)
             else:
@@ -158,7 +154,7 @@ class Driver:
         """Let the process run its due timers."""
         now = self.queue.now
         self.checkers.on_wake(host, now)
-        self.recorder.cause = self.trace.record(now, WAKE, host.index)
+        self.recorder.cause = self.trace.record(now, Kind.WAKE, host.index)
         clock = host.clocks.monotonic()
         host.in_step = True
         peer.wake(clock)

@@ -7,7 +7,7 @@ from urllib.error import HTTPError
 def urlopen(url, *args, **options):
     """Call `urllib.request.urlopen`, and close an error response before raising it.
 
-    Since Python 3.14, an `HTTPError` that is discarded while open causes a `ResourceWarning`.
+    An `HTTPError` that is discarded while open causes a `ResourceWarning`.
     """
     try:
         return urllib.request.urlopen(url, *args, **options)

@@ -226,7 +226,7 @@ class MissingMembers:
         self._fetched.add(list_hash)
         try:
             members = _parse(body)
-        except (ValueError, Dropped):
+        except ValueError, Dropped:
             self._drops["malformed"] += 1
             return
         for member in members:

@@ -51,6 +51,6 @@ def unpack_bounds(data: bytes, max_count: int) -> list[bytes]:
                 raise ValueError
             bounds.append(bound)
             previous = bound
-    except (ValueError, TypeError, RecursionError, msgpack.UnpackException):
+    except ValueError, TypeError, RecursionError, msgpack.UnpackException:
         raise Dropped("malformed") from None
     return bounds

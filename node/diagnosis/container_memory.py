@@ -40,7 +40,7 @@ def container_memory() -> ContainerMemory | None:
     """Return the fullest cgroup that contains this process, or None if none has a limit."""
     try:
         readings = [_read(directory, layout) for directory, layout in _enclosing_cgroups()]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return max(filter(None, readings), key=lambda memory: memory.used / memory.limit, default=None)
 
@@ -67,7 +67,7 @@ def _read(directory: Path, layout: _Layout) -> ContainerMemory | None:
     try:
         limit = int((directory / layout.limit_file).read_text())
         used = int((directory / layout.usage_file).read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         # The cgroup has no memory controller, or its limit is "max".
         return None
     with suppress(OSError):

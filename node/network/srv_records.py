@@ -22,7 +22,7 @@ def query_srv(name: str) -> list[tuple[str, int]]:
             records = resolver.resolve(
                 candidate, "SRV", lifetime=LOOKUP_TIMEOUT_SECONDS, search=True
             )
-        except (dns.resolver.NoAnswer, dns.resolver.NXDOMAIN):
+        except dns.resolver.NoAnswer, dns.resolver.NXDOMAIN:
             continue
         except dns.exception.DNSException as error:
             failure = str(error)

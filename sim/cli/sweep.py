@@ -184,7 +184,7 @@ class Sweep:
                 row = json.loads(line)
                 version = row["version"]
                 check_sweep_row(row)
-            except (ValueError, KeyError, TypeError):
+            except ValueError, KeyError, TypeError:
                 raise SimError(f"{path}: line {number} is not from a sweep") from None
             if version != VERSION:
                 raise SimError(f"{path}: line {number} is of version {version}, this is {VERSION}")

@@ -112,6 +112,6 @@ def _is_malformed(frame: bytes, peer: Peer) -> bool:
             peer.store.decode(message.fragment)
     except UnknownBaseline:
         return False
-    except (Dropped, CrdtError):
+    except Dropped, CrdtError:
         return True
     return False

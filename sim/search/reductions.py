@@ -218,7 +218,7 @@ def _renamed(plan: Plan, rename: Rename, nodes: int) -> Iterator[Plan]:
                 for key, value in step.arguments.items()
             }
             step.action().check(arguments, names)
-        except (KeyError, SimError):
+        except KeyError, SimError:
             continue
         steps.append(replace(step, arguments=arguments))
     if nodes:

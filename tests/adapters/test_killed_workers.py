@@ -49,7 +49,7 @@ def send_request(port, responses):
         with urlopen(f"http://127.0.0.1:{port}/", timeout=60) as response:
             responses.append(json.load(response))
             return responses[-1]["exact"]
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return False
 
 

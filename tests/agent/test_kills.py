@@ -32,7 +32,7 @@ class Writer(Thread):
                     while not self.stop.is_set():
                         number += 1
                         self._write(client, number)
-            except (AgentUnreachableError, AgentProblemError):
+            except AgentUnreachableError, AgentProblemError:
                 self.stop.wait(0.01)
 
     def _write(self, client: Client, number: int) -> None:

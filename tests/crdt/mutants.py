@@ -67,7 +67,7 @@ class Mutant:
             self.plant(patch)
             try:
                 self.caught_by(*self.arguments)
-            except (AssertionError, CrdtError, pytest.fail.Exception):
+            except AssertionError, CrdtError, pytest.fail.Exception:
                 return True
         return False
 

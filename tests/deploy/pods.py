@@ -146,7 +146,7 @@ def write(pods, ended, acknowledged):
         try:
             with pods.client(number % pods.number) as client:
                 client.request("PUT", "v1", "maps", "kept", f"{number}", body=f"{number}")
-        except (AgentUnreachableError, AgentProblemError):
+        except AgentUnreachableError, AgentProblemError:
             # The pod is leaving or is down.
             continue
         acknowledged[f"{number}"] = number

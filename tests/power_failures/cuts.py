@@ -138,7 +138,7 @@ class Trial:
             try:
                 stack.enter_context(machine.booted(images, self._file_system))
                 state = hash_files(), facts.get("phase")
-            except (ProcessError, OSError):
+            except ProcessError, OSError:
                 # Only torn writes excuse a file system. Otherwise the test itself is broken.
                 if not is_torn:
                     raise

@@ -26,7 +26,7 @@ async def clerk(node: Node) -> None:
                 with trio.move_on_after(random.uniform(0, 2)):
                     try:
                         await node.sync(acks="majority", timeout=1.0)
-                    except (SyncTimeout, CrdtError):
+                    except SyncTimeout, CrdtError:
                         node.map("missed")[f"{node.name} {number}"] = number
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copyreg
 import inspect
 import logging
 import os
@@ -10,7 +9,6 @@ import signal
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
-from types import MappingProxyType
 
 import trio
 
@@ -19,8 +17,6 @@ from coterie.node import Config, Node
 
 STARTED = 0
 """The ID of the message that announces the end of the node's start. Calls have positive IDs."""
-
-copyreg.pickle(MappingProxyType, lambda mapping: (dict, (dict(mapping),)))
 
 
 def run_worker(pipe: Connection, config: Config, blocked: list[Address], log: Path) -> None:
@@ -63,7 +59,7 @@ async def _receive_calls(pipe: Connection, node: Node, nursery: trio.Nursery) ->
         await trio.lowlevel.wait_readable(pipe)
         try:
             call_id, steps = pipe.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             os._exit(1)
         if steps is None:
             scopes.get(call_id, trio.CancelScope()).cancel()

@@ -1,7 +1,7 @@
 """Rejects deeply nested JSON before the parser sees it.
 
-The parser of Python 3.13 recurses for up to 10,000 levels in C. That overflows the stack of a
-thread on Alpine Linux, which has 1 MiB, and crashes the process.
+The parser recurses in C for as long as the thread's stack lasts. Without a limit of our own, the
+same body would be valid on one host and not on another, such as Alpine Linux with its 1 MiB.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import json
 from itertools import accumulate
 
 MAX_JSON_DEPTH = 1000
-"""Python's default recursion limit, which has always applied on Python 3.11."""
+"""Python's default recursion limit."""
 
 _STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 """Turns each bracket into the signed byte by which it changes the depth."""

@@ -1,9 +1,7 @@
 """Clocks on Windows. The citations are titles in Microsoft's documentation.
 
-Before Python 3.13, `time.monotonic` and `time.time` advance in steps of 15.6 ms ("What's New In
-Python 3.13", in CPython's documentation). That is too coarse for round-trip times, and freezegun
-replaces `time.perf_counter`, so this module reads the performance counter itself. A coarse wall
-clock is harmless, because the hybrid clock orders the writes within one step.
+freezegun replaces `time.monotonic` and `time.perf_counter`, so this module reads the performance
+counter itself.
 """
 
 from __future__ import annotations

@@ -240,3 +240,19 @@ def test_stopping_a_node_does_not_count_as_a_background_failure():
         await wait([follower])
 
     simulate(main)
+
+
+def test_eager_task_factory_starts_a_task_before_its_creator_continues():
+    order = []
+
+    async def child():
+        order.append("child")
+
+    async def main():
+        asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+        task = asyncio.create_task(child())
+        order.append("parent")
+        await task
+
+    simulate(main)
+    assert order == ["child", "parent"]
