@@ -133,7 +133,8 @@ class Exemption(StrEnum):
     FOREIGN_CLUSTER_STATE = "a restore skipped the state of another cluster", "DATA-5"
     SYNC_ATTEMPTS_EXHAUSTED = "new batches arrived during five consecutive range syncs", "DATA-11"
     READY_WITHOUT_DATA = "the member became ready without the announced data", "DATA-10"
-    COUNTER_DROPPED = "a counter without resets was dropped", "DATA-16"
+    COUNTER_REWRITTEN = "a counter without resets was erased, undeleted or has expired", "DATA-16"
+    CHANGE_RACED_WITH_DROP = "a member added to a counter before it heard of its drop", "DATA-59"
     ALL_DIRECTORIES_COPIED = "all directories were copied", "DATA-19"
     NAME_EXPIRED = "the name has expired", "DATA-49 DATA-50"
     # Puts that outlive a tombstone.

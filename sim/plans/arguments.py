@@ -187,6 +187,21 @@ def _tags(value: Any, label: str, nodes: set[str]) -> None:
         raise SimError(f"{label}: {error}") from None
 
 
+def _stock_changes(value: Any, label: str, nodes: set[str]) -> None:
+    if type(value) is not list or not value:
+        raise SimError(f"{label} must be a list of changes, got {value!r}")
+    for change in value:
+        match change:
+            case ["drop", name]:
+                _string(name, f"a name in {label}", nodes)
+            case ["increment" | "decrement" | "count", name, amount]:
+                _string(name, f"a name in {label}", nodes)
+                _integer_between(1)(amount, f"an amount in {label}", nodes)
+            case _:
+                expected = '["drop", NAME] or ["increment" | "decrement" | "count", NAME, AMOUNT]'
+                raise SimError(f"each of the {label} must be {expected}, got {change!r}")
+
+
 def field_arguments(settings: type[Faults | Health]) -> dict[str, Argument]:
     """Return an optional argument for each field of `settings`, validated by its constructor."""
 
@@ -221,6 +236,7 @@ Payload = Annotated[object, _payload]
 Tags = Annotated[dict[str, str], _tags]
 PlainData = Annotated[object, _plain_data]
 Table = Annotated[dict[str, object], _table]
+StockChanges = Annotated[list[list[Any]], _stock_changes]
 SignedSeconds = Annotated[float, _signed_seconds]
 Duration = Annotated[float, _duration]
 Durations = Annotated[Sequence[float], _durations]

@@ -4,6 +4,7 @@ The oracle computes what each member may read from the history of each `Cell`: a
 flag, set element or map key. Most steps name the cell that they change, but these do not:
 
 * `move` transfers an amount between two counters, and records the transfer in a ledger map.
+* `trade` changes and drops several counters, and may change one of them repeatedly.
 * `visit` puts a session with a TTL.
 * `clear`, `drop`, `erase` and a `delete` in a nested map remove many cells.
 * `undelete` rewrites deleted entries from a backup, which shows only in the values after the step.
@@ -19,7 +20,7 @@ from coterie.crdt import CrdtError
 from coterie.sim.environment.event_queue import nanoseconds
 from coterie.sim.invariants.batches import ACCOUNT_PREFIX, LEDGER
 from coterie.sim.invariants.histories import ABSENT, Effect
-from coterie.sim.invariants.oracle import UNKNOWN_TTL, Cell, Change
+from coterie.sim.invariants.oracle import UNKNOWN_TTL, UNRESETTABLE_TYPES, Cell, Change
 from coterie.sim.invariants.peer_state import is_syncing
 from coterie.sim.plans.actions import SESSIONS, write_target
 from coterie.sim.plans.plan import Step
@@ -28,9 +29,6 @@ from coterie.sim.value_paths import ValuePath
 
 COUNTER_SIGNS = {"increment": 1, "decrement": -1, "transfer": 0}
 """The sign with which each action adds its amount to a counter."""
-
-UNRESETTABLE_TYPES = ("gcounter", "bounded")
-"""The counters that have no reset. After a removal, the oracle accepts any value for them."""
 
 
 class Client:
@@ -50,6 +48,7 @@ class Client:
             and "key" in step.arguments
             and self._peer.names().get(step.arguments["name"], "map") == "map"
         )
+        self._names_before = set(self._peer.names()) if step.do == "trade" else set()
         self._values_before = {cell: self._read(cell) for cell in self._affected_cells()}
 
     def after_step(self) -> None:
@@ -73,6 +72,11 @@ class Client:
             target = write_target(action_name, arguments)
             if target.kind == "bounded":
                 self._oracle.on_rights_spent(self._host, target, arguments["amount"], self._now)
+        elif action_name == "trade":
+            for verb, name, *amount in arguments["changes"]:
+                if verb == "decrement":
+                    target = ValuePath("bounded", name)
+                    self._oracle.on_rights_spent(self._host, target, amount[0], self._now)
 
     def _affected_cells(self) -> Iterator[Cell]:
         """Yield the cells that the step may change, for actions that do not name each cell."""
@@ -103,6 +107,8 @@ class Client:
         arguments = self._step.arguments
         if action_name == "undelete":
             yield from self._undeletions()
+        elif action_name == "trade":
+            yield from self._trades()
         elif action_name == "visit":
             cell = Cell(ValuePath("map", SESSIONS), arguments["visitor"])
             ttl = nanoseconds(arguments["seconds"], "seconds")
@@ -122,10 +128,23 @@ class Client:
         else:
             yield from _simple_changes(action_name, write_target(action_name, arguments), arguments)
 
+    def _trades(self) -> Iterator[Change]:
+        in_use = self._names_before
+        for verb, name, *amount in self._step.arguments["changes"]:
+            stock = Cell(ValuePath("bounded", name))
+            if verb == "count":
+                yield Change(Cell(ValuePath("counter", name)), Effect.ADD, amount[0])
+            elif verb != "drop":
+                in_use.add(name)
+                yield Change(stock, Effect.ADD, COUNTER_SIGNS[verb] * amount[0])
+            elif name in in_use:
+                in_use.remove(name)
+                yield Change(stock, Effect.REMOVE)
+
     def _removals(self) -> Iterator[Change]:
         for cell, before in self._values_before.items():
-            if cell.place.kind in UNRESETTABLE_TYPES:
-                self._oracle.on_counter_removed(cell, may_return=self._step.do != "drop")
+            if cell.place.kind in UNRESETTABLE_TYPES and self._step.do != "drop":
+                self._oracle.on_counter_rewritten(cell)
             # An absent map entry is skipped, because removal leaves its tombstone in place.
             elif cell.place.kind != "map" or before is not ABSENT:
                 yield Change(cell, Effect.REMOVE)
@@ -137,7 +156,7 @@ class Client:
             if after is ABSENT or after == before:
                 continue
             if kind in UNRESETTABLE_TYPES:
-                self._oracle.on_counter_removed(cell, may_return=True)
+                self._oracle.on_counter_rewritten(cell)
             elif kind == "counter":
                 yield Change(cell, Effect.ADD, after)
             else:

@@ -57,6 +57,7 @@ from coterie.sim.search.sharded_workload import (
     shard_thresholds,
     sharded_maps,
 )
+from coterie.sim.search.stock_workload import STOCK_PROBABILITY, mixed_members, stock_steps
 from coterie.sim.search.stories import STORIES
 
 SIZE_WEIGHTS = {3: 6, 4: 5, 5: 6, 6: 3, 7: 2, 8: 1, 9: 1, 12: 1}
@@ -160,6 +161,12 @@ def generate_plan(seed: int) -> Plan:
     steps += operations(stream_for("operations"), names, seconds)
     if enabled or story:
         steps += node_settings(stream_for("settings"), names, seconds, enabled)
+    stock = stream_for("stock")
+    if stock.random() < STOCK_PROBABILITY:
+        steps += stock_steps(stock, names, seconds)
+        # After an expulsion only known keys are admitted, and a key needs a disk.
+        if (enabled or story) and "expulsion" not in enabled:
+            steps += mixed_members(stock, names)
 
     # Lower thresholds and unusual operations, which reach rarely used code.
     lowered = thresholds(stream_for("thresholds"), REPLICATION_THRESHOLDS)
