@@ -31,12 +31,15 @@ from coterie.gossip.restore.provenance import known_members
 from coterie.gossip.restore.replicated import StoreRestore
 from coterie.gossip.restore.report import Tally
 from coterie.sim.environment import byzantine
-from coterie.sim.environment.event_queue import nanoseconds
+from coterie.sim.environment.event_queue import SECOND, nanoseconds
 from coterie.sim.environment.random_streams import stream
 from coterie.sim.environment.trace import Kind
 from coterie.sim.invariants.catalog import Exemption
 from coterie.sim.node_handle import Handle
 from coterie.sim.operator_state import LatestErasure
+
+DEMAND_NS = SECOND // 2
+"""How long a refused decrement keeps asking for rights."""
 
 
 def erase(node: Handle, name: str, key: str | None) -> bool:
@@ -197,7 +200,7 @@ def undelete(node: Handle, chunks: list[bytes]) -> bool:
     # A real node would have merged the backup first.
     if not node._unpaused_peer().store.context.covers(restoration.saved_context):
         return False
-    for _ in restoration.rewrite():
+    for _ in restoration.rewrite(Tally()):
         pass
     return restoration.undeleted > 0
 
@@ -236,7 +239,19 @@ def damage(node: Handle, name: str, key: str) -> bool:
 
 
 def request_rights(node: Handle, name: str, amount: int) -> None:
-    """Ask another member for the rights that a decrement of `name` by `amount` lacks."""
+    """Ask the other members for the rights that a decrement of `name` by `amount` lacks."""
     peer = node._peer()
-    peer.request_rights(name, amount, node._clock)
+    queue = node._driver.queue
+
+    def end_demand() -> None:
+        if node._host.peer is not peer:
+            return
+        if node._host.paused:
+            queue.put(queue.now + DEMAND_NS, end_demand)
+        else:
+            peer.end_demand(name, amount, node._clock)
+            node._perform_effects(peer)
+
+    peer.demand_rights(name, amount, node._clock)
     node._perform_effects(peer)
+    queue.put(queue.now + DEMAND_NS, end_demand)

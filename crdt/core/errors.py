@@ -25,3 +25,7 @@ class StoreFull(OverLimit):
 
 class OutOfRange(CrdtError, ValueError):  # noqa: N818  # part of the public API
     """An amount, total, timestamp or dot counter is too large for the wire format."""
+
+
+class WritersAbsent(CrdtError):  # noqa: N818
+    """A counter cannot be removed, because a member that is out of reach may still change it."""

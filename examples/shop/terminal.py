@@ -1,4 +1,4 @@
-"""A shop terminal that sells whether or not it can reach the other terminals.
+"""A shop terminal that sells online and offline, and the office that supplies it.
 
 Run its tests with: pytest examples/shop
 """
@@ -12,6 +12,26 @@ from uuid import uuid4
 from coterie.node import Node
 
 
+class Office:
+    """Supplies the terminals, on a node with `data_dir` but without `keep_rights`."""
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        self.prices = node.map("prices")
+
+    async def supply(self, terminal: str, product: str, count: int) -> None:
+        """Add a delivery for `terminal`, which may be switched off."""
+        stock = self.node.bounded(f"stock/{product}")
+        with self.node.batch():
+            stock.increment(count)
+            stock.transfer(count, terminal)
+        await self.node.sync(acks=1, timeout=10)
+
+    def stock(self, product: str) -> dict[str, int]:
+        """Return how many items each terminal has, as far as the office knows."""
+        return self.node.bounded(f"stock/{product}").shares()
+
+
 class Terminal:
     """Prices, stock and a log of sales, on a node with `data_dir` and `keep_rights`."""
 
@@ -21,7 +41,7 @@ class Terminal:
         self.sales = node.map("sales")
 
     def receive(self, product: str, count: int) -> None:
-        """Add a delivery to the stock. Only this terminal can sell it."""
+        """Add a delivery that has come directly to this terminal."""
         self.node.bounded(f"stock/{product}").increment(count)
 
     async def sell(self, product: str, at: datetime) -> None:

@@ -191,7 +191,7 @@ class EntryExpiry:
         if any(step.slept for step in steps):
             self._untrusted_writes = self._store.context.copy()
         if any(step.may_have_slept for step in steps):
-            self._slept_after = self._store.context.last(self._store.replica)
+            self._slept_after = self._store.committed_counter
         self._timers.set("expire", now + MILLISECOND, self.expire_slice)
         self._timers.set("correct", now + CORRECTION_DELAY_NS, self.correct_writes)
 

@@ -57,7 +57,7 @@ class ExpiryRaces:
     def on_expired(self, name: str) -> None:
         """Remember which local updates were made under the deadline of `name`, if it is watched."""
         if name in self._watched:
-            last = self._store.context.last(self._store.replica)
+            last = self._store.committed_counter
             counters = range(self._watched.pop(name) + 1, last + 1)
             self.unscheduled[name] = counters[-MAX_RACING_UPDATES:]
 

@@ -14,4 +14,6 @@ def drop_slice(node: NodeContext, name: str) -> bool:
 
 
 def _drop_slice(node: NodeContext, name: str) -> bool:
-    return node.active_peer().store.drop_slice(name)
+    peer = node.active_peer()
+    peer.components.replication.name_expiry.commands.check_drop(name)
+    return peer.store.drop_slice(name)

@@ -1,7 +1,7 @@
 """Generates a shop's use of bounded counters: deliveries, sales, transfers and drops.
 
 Many of the changes are in batches that change a counter repeatedly. The commit of such a batch has
-fewer dots than its block has used, so any record of a dot from inside the block is wrong afterwards.
+fewer dots than its block has used, so a record of a dot from inside the block is wrong afterwards.
 """
 
 from __future__ import annotations
@@ -63,5 +63,6 @@ def _draw_changes(random: Random) -> list[list[Any]]:
     sale = ["decrement", name, random.randint(1, 3)]
     revenue = ["count", "revenue", random.randint(1, 9)]
     drop = ["drop", name]
-    choices = [delivery], [delivery, sale], [revenue] * 3, [sale, revenue], [drop, delivery], [drop]
+    choices: list[list[Any]] = [[delivery], [delivery, sale], [revenue] * 3, [sale, revenue]]
+    choices += [[drop, delivery], [drop]]
     return random.choices(choices, weights=[3, 3, 3, 1, 2, 0.5])[0]

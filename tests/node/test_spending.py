@@ -1,13 +1,15 @@
 """Tests rights on demand, drops of counters and extensions during an outage, with whole nodes."""
 
 from contextlib import suppress
+from copy import deepcopy
+from dataclasses import replace
 from random import Random
 
 import pytest
 import trio
 
-from coterie.crdt import GCounter, InsufficientRights
-from coterie.node import NodeError, internal_api
+from coterie.crdt import CrdtError, GCounter, InsufficientRights
+from coterie.node import BlockingNode, Config, NodeError, internal_api
 from coterie.sim import Faults
 from coterie.sim.app import SimulatedCluster, run
 from tests.node.simulated import simulated
@@ -21,17 +23,121 @@ async def stock_up(cluster, name, count):
 async def try_spend(node, n=1):
     with suppress(InsufficientRights):
         await node.spend("stock", n)
-        await node.sync(acks=1, timeout=None)
         return n
     return 0
 
 
 @simulated
-async def test_donor_gives_enough_for_the_next_sales():
+async def test_reserve_grows_with_the_sales_of_the_requester():
     async with SimulatedCluster(3) as cluster:
         await stock_up(cluster, "n0", 90)
-        await cluster["n1"].spend("stock")
-        assert cluster["n1"].bounded("stock").rights == 44
+        reserves = []
+        for n in (1, 1, 4, 30):
+            await cluster["n1"].spend("stock", n)
+            reserves.append(cluster["n1"].bounded("stock").rights)
+        assert reserves == [0, 1, 2, 6]
+
+
+@simulated
+async def test_sale_asks_twelve_distant_holders_together():
+    async with SimulatedCluster(13, profile="wan", faults=Faults(delay=0.15)) as cluster:
+        for name in cluster.names[1:]:
+            cluster[name].bounded("stock").increment(5)
+        await cluster.converged()
+        began = trio.current_time()
+        await cluster["n0"].spend("stock", 60)
+        assert trio.current_time() < began + 1
+
+
+@simulated
+async def test_sale_takes_from_a_keeper_only_what_the_others_lack():
+    async with SimulatedCluster(3, per_node={"n2": {"keep_rights": True}}) as cluster:
+        await stock_up(cluster, "n1", 10)
+        await stock_up(cluster, "n2", 100)
+        for n in (8, 5):
+            await cluster["n0"].spend("stock", n)
+        await cluster.converged()
+        assert cluster["n0"].bounded("stock").shares() == {"n2": 97}
+
+
+@simulated
+async def test_sale_waits_for_a_holder_that_pauses_and_asks_it_once():
+    async with SimulatedCluster(2) as cluster:
+        await stock_up(cluster, "n0", 100)
+        cluster.pause("n0")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cluster["n1"].spend, "stock", 10)
+            await trio.sleep(1.2)
+            cluster.resume("n0")
+        await cluster.converged()
+        assert cluster["n0"].bounded("stock").shares() == {"n0": 90}
+
+
+@pytest.mark.parametrize("data_dir", [{}, {"data_dir": ":memory:"}], ids=["disk", "no disk"])
+@simulated
+async def test_returned_sale_survives_a_kill_of_everybody(data_dir):
+    async with SimulatedCluster(2, per_node={"n1": data_dir}) as cluster:
+        await stock_up(cluster, "n1", 10)
+        await trio.sleep(5)
+        await cluster["n1"].spend("stock", 4)
+        cluster.crash("n0")
+        cluster.crash("n1")
+        node = await cluster.restart("n0" if data_dir else "n1")
+        assert node.bounded("stock").value == 6
+
+
+@pytest.mark.parametrize("other", [{"keep_rights": True}, {"data_dir": ":memory:"}])
+@simulated
+async def test_stopping_member_lends_to_no_keeper_and_no_member_without_a_disk(other):
+    async with SimulatedCluster(2, per_node={"n1": other}) as cluster:
+        await stock_up(cluster, "n0", 10)
+        await cluster.leave("n0")
+        await trio.sleep(5)
+        assert cluster["n1"].bounded("stock").shares() == {"n0": 10}
+
+
+@simulated
+async def test_member_without_a_disk_leaves_its_rights_to_a_keeper_only_as_the_last_resort():
+    settings = {name: {"data_dir": ":memory:"} for name in ("n1", "n2")}
+    async with SimulatedCluster(3, per_node=settings | {"n0": {"keep_rights": True}}) as cluster:
+        await stock_up(cluster, "n2", 10)
+        for leaver, heir in (("n2", "n1"), ("n1", "n0")):
+            await cluster.leave(leaver)
+            await trio.sleep(5)
+            assert cluster["n0"].bounded("stock").shares() == {heir: 10}
+
+
+@simulated
+async def test_stopped_keeper_receives_its_first_stock():
+    async with SimulatedCluster(3, per_node={"n2": {"keep_rights": True}}) as cluster:
+        await cluster.converged()
+        await cluster.leave("n2")
+        await cluster.leave("n1")
+        stock = cluster["n0"].bounded("stock")
+        stock.increment(10)
+        stock.transfer(7, "n2")
+        with pytest.raises(CrdtError, match="no running member is named 'n1'"):
+            stock.transfer(1, "n1")
+        assert stock.shares() == {"n0": 3, "n2": 7}
+        till = await cluster.restart("n2")
+        await cluster.until(lambda: till.bounded("stock").rights == 7, 30)
+
+
+@simulated
+async def test_only_adding_stock_needs_a_choice_of_storage():
+    async with SimulatedCluster(2, per_node={"n1": {"data_dir": None}}) as cluster:
+        with pytest.raises(CrdtError, match="set data_dir"):
+            cluster["n1"].bounded("stock").increment(5)
+        await stock_up(cluster, "n0", 3)
+        await cluster["n1"].spend("stock", 2)
+        assert cluster["n1"].bounded("stock").value == 1
+
+
+@pytest.mark.parametrize("copy", [replace, deepcopy])
+def test_choice_of_memory_survives_a_copy_of_the_settings(copy):
+    with BlockingNode(copy(Config(bind="127.0.0.1:0", data_dir=":memory:"))) as node:
+        node.bounded("stock").increment(5)
+        assert node.bounded("stock").rights == 5
 
 
 @simulated
@@ -74,10 +180,10 @@ async def test_two_buyers_of_the_last_items_do_not_pass_them_around(n):
         assert trio.current_time() < began + 0.5
 
 
-@pytest.mark.parametrize("reason", ["keeper", "stalled disk", "partition", "old release"])
+@pytest.mark.parametrize("reason", ["stalled disk", "partition", "old release"])
 @simulated
 async def test_member_that_must_not_give_keeps_its_rights(reason, monkeypatch):
-    async with SimulatedCluster(2, keep_rights=reason == "keeper") as cluster:
+    async with SimulatedCluster(2) as cluster:
         await stock_up(cluster, "n0", 10)
         donor = internal_api.peer(cluster["n0"]).components
         if reason == "partition":

@@ -1,0 +1,177 @@
+"""A drop, an erasure or a restore of a counter is whole, or is refused before anything changes."""
+
+import pytest
+import trio
+
+from coterie.crdt import CrdtError, GCounter
+from coterie.node import BackupError
+from coterie.sim.app import SimulatedCluster
+from tests.node.simulated import simulated
+
+
+async def share(cluster, name="stock"):
+    await cluster.converged()
+    cluster["n0"].bounded(name).increment(20)
+    cluster["n0"].bounded(name).transfer(10, "n1")
+    await cluster.converged()
+
+
+def values(cluster, name="stock"):
+    return {cluster[each].bounded(name).value for each in cluster.running}
+
+
+@simulated
+async def test_restock_in_the_batch_of_a_drop_survives():
+    async with SimulatedCluster(2) as cluster:
+        for name in "abcde":
+            await share(cluster, name)
+        with cluster["n0"].batch():
+            for name in "abcde":
+                cluster["n0"].drop(name)
+                cluster["n0"].bounded(name).increment(50)
+        await trio.sleep(30)
+        assert [values(cluster, name) for name in "abcde"] == [{50}] * 5
+
+
+@pytest.mark.parametrize("absence", ["cut off", "killed", "stopped keeper"])
+@simulated
+async def test_shared_counter_is_neither_dropped_nor_erased_while_a_member_is_absent(absence):
+    async with SimulatedCluster(3, keep_rights=absence == "stopped keeper") as cluster:
+        await share(cluster)
+        cluster["n0"].bounded("private").increment(5)
+        if absence == "cut off":
+            cluster.partition({"n2"})
+        elif absence == "killed":
+            cluster.crash("n2")
+        else:
+            await cluster.leave("n2")
+        await trio.sleep(10)
+        with pytest.raises(CrdtError, match="while n2 cannot be reached"):
+            cluster["n0"].drop("stock")
+        with pytest.raises(CrdtError, match="while n2 cannot be reached"):
+            await cluster["n0"].erase("sto", prefix=True)
+        cluster["n0"].drop("private")
+        assert cluster["n0"].names() == {"stock": "bounded"}
+        cluster["n0"].force_leave("n2", disk_gone=True)
+        cluster["n0"].drop("stock")
+
+
+@simulated
+async def test_member_that_has_left_with_nothing_unsent_blocks_no_drop():
+    async with SimulatedCluster(3) as cluster:
+        await share(cluster)
+        await cluster.leave("n1")
+        cluster["n0"].drop("stock")
+        await trio.sleep(5)
+        assert values(cluster) == {0}
+
+
+@simulated
+async def test_erasure_after_a_drop_revives_no_stock_of_a_cut_off_holder():
+    async with SimulatedCluster(3) as cluster:
+        cluster["n2"].bounded("stock").increment(100)
+        await cluster.converged()
+        cluster.partition({"n2"})
+        cluster["n0"].drop("stock")
+        cluster["n2"].bounded("stock").decrement()
+        with pytest.raises(CrdtError, match="cannot erase"):
+            await cluster["n0"].erase("stock")
+        cluster.heal()
+        await trio.sleep(60)
+        assert values(cluster) == {0}
+        assert (await cluster["n0"].erase("stock")).complete
+
+
+@pytest.mark.parametrize("option", ["overwrite", "rollback"])
+@pytest.mark.parametrize("name", ["stock", "odometer"])
+@simulated
+async def test_restore_that_falls_short_changes_nothing_without_a_report(tmp_path, name, option):
+    async with SimulatedCluster(2) as cluster:
+        node = cluster["n0"]
+        await share(cluster)
+        node.open_value("odometer", GCounter).increment(1)
+        node.map("prices")["tea"] = 3
+        await node.backup(tmp_path / "backup")
+        await node.spend("stock", 5)
+        node.open_value("odometer", GCounter).increment(1)
+        node.map("prices")["tea"] = 0
+        options = {"only": [name, "prices"], option: True}
+        with pytest.raises(BackupError, match=f"nothing was changed.*in '{name}'"):
+            await node.restore(tmp_path / "backup", **options)
+        assert node.map("prices")["tea"] == 0
+        report = await node.restore(tmp_path / "backup", report=True, **options)
+        assert (node.map("prices")["tea"], len(report.problems)) == (3, 1)
+
+
+@pytest.mark.parametrize("option", ["overwrite", "rollback"])
+@simulated
+async def test_even_split_is_no_majority_for_adjusting_a_counter(tmp_path, option):
+    async with SimulatedCluster(2) as cluster:
+        cluster["n0"].counter("visits").increment(10)
+        await cluster["n0"].backup(tmp_path / "backup")
+        cluster["n0"].counter("visits").increment(500)
+        await cluster.converged()
+        cluster.partition({"n1"})
+        await trio.sleep(20)
+        for name in cluster.names:
+            with pytest.raises(BackupError, match="only 1 of 2 members"):
+                await cluster[name].restore(tmp_path / "backup", only=["visits"], **{option: True})
+
+
+@simulated
+async def test_rollback_wins_against_an_older_put_of_an_absent_member(tmp_path):
+    async with SimulatedCluster(3) as cluster:
+        cluster["n0"].map("prices")["tea"] = 3
+        await cluster.converged()
+        await cluster["n0"].backup(tmp_path / "backup")
+        cluster.partition({"n2"})
+        for name in ("n2", "n0"):
+            cluster[name].map("prices")["junk"] = name
+            await trio.sleep(10)
+        await cluster["n0"].restore(tmp_path / "backup", only=["prices"], rollback=True)
+        cluster.heal()
+        await cluster.converged()
+        assert cluster["n2"].map("prices") == {"tea": 3}
+
+
+@simulated
+async def test_rollback_revives_no_expired_entry(tmp_path):
+    async with SimulatedCluster(2) as cluster:
+        node = cluster["n0"]
+        node.map("cart")["tea"] = 1
+        await node.backup(tmp_path / "backup")
+        node.map("cart")["milk"] = 2
+        node.expire("cart", 5)
+        await trio.sleep(5.01)
+        await node.restore(tmp_path / "backup", only=["cart"], rollback=True)
+        await trio.sleep(30)
+        assert cluster["n1"].map("cart") == node.map("cart") == {"tea": 1}
+
+
+@simulated
+async def test_rollback_removes_a_later_stock_although_its_holder_is_selling(tmp_path):
+    async with SimulatedCluster(2) as cluster:
+        await cluster["n0"].backup(tmp_path / "backup")
+        cluster["n1"].bounded("stock").increment(100)
+        await cluster.converged()
+        cluster.pause("n1")
+        cluster["n1"].bounded("stock").decrement()
+        await cluster["n0"].restore(tmp_path / "backup", only=["stock"], rollback=True)
+        cluster.resume("n1")
+        await trio.sleep(30)
+        assert values(cluster) == {0}
+
+
+@simulated
+async def test_undelete_charges_no_old_sale_to_a_new_stock(tmp_path):
+    async with SimulatedCluster(2) as cluster:
+        await share(cluster)
+        await cluster["n1"].spend("stock", 8)
+        await cluster.converged()
+        await cluster["n0"].backup(tmp_path / "backup")
+        cluster["n0"].drop("stock")
+        cluster["n0"].bounded("stock").increment(50)
+        await trio.sleep(60)
+        await cluster["n0"].restore(tmp_path / "backup", undelete=True)
+        await cluster.converged()
+        assert values(cluster) == {50}
