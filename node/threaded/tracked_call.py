@@ -20,12 +20,15 @@ class TrackedCall(Generic[T]):
     def __init__(self, function: Callable[[], Awaitable[T]]) -> None:
         self._function = function
         self.is_running = False
+        self.results: list[T] = []
+        """The result, once the function has returned."""
         self.ended = trio.Event()
 
     async def run(self) -> T:
         self.is_running = True
         try:
-            return await self._function()
+            self.results.append(await self._function())
+            return self.results[0]
         finally:
             self.is_running = False
             self.ended.set()

@@ -67,6 +67,29 @@ async def test_member_that_has_left_with_nothing_unsent_blocks_no_drop():
 
 
 @simulated
+async def test_member_that_restarts_offline_after_everybody_has_left_drops_nothing():
+    async with SimulatedCluster(2) as cluster:
+        await share(cluster)
+        for name in cluster.names:
+            await cluster.leave(name)
+        cluster.partition({"n1"})
+        node = await cluster.restart("n1")
+        await trio.sleep(60)
+        with pytest.raises(CrdtError, match="while n0 cannot be reached"):
+            node.drop("stock")
+
+
+@simulated
+async def test_cut_off_observer_blocks_a_drop():
+    async with SimulatedCluster(3, observers=["n2"]) as cluster:
+        await share(cluster)
+        cluster.partition({"n2"})
+        await trio.sleep(60)
+        with pytest.raises(CrdtError, match="while n2 cannot be reached"):
+            cluster["n0"].drop("stock")
+
+
+@simulated
 async def test_erasure_after_a_drop_revives_no_stock_of_a_cut_off_holder():
     async with SimulatedCluster(3) as cluster:
         cluster["n2"].bounded("stock").increment(100)
@@ -103,18 +126,19 @@ async def test_restore_that_falls_short_changes_nothing_without_a_report(tmp_pat
         assert (node.map("prices")["tea"], len(report.problems)) == (3, 1)
 
 
+@pytest.mark.parametrize("outage", [0, 20])
 @pytest.mark.parametrize("option", ["overwrite", "rollback"])
 @simulated
-async def test_even_split_is_no_majority_for_adjusting_a_counter(tmp_path, option):
+async def test_even_split_is_no_majority_for_adjusting_a_counter(tmp_path, option, outage):
     async with SimulatedCluster(2) as cluster:
         cluster["n0"].counter("visits").increment(10)
         await cluster["n0"].backup(tmp_path / "backup")
         cluster["n0"].counter("visits").increment(500)
         await cluster.converged()
         cluster.partition({"n1"})
-        await trio.sleep(20)
+        await trio.sleep(outage)
         for name in cluster.names:
-            with pytest.raises(BackupError, match="only 1 of 2 members"):
+            with pytest.raises(BackupError, match="cannot reach a majority"):
                 await cluster[name].restore(tmp_path / "backup", only=["visits"], **{option: True})
 
 
@@ -150,7 +174,7 @@ async def test_rollback_revives_no_expired_entry(tmp_path):
 
 @simulated
 async def test_rollback_removes_a_later_stock_although_its_holder_is_selling(tmp_path):
-    async with SimulatedCluster(2) as cluster:
+    async with SimulatedCluster(3) as cluster:
         await cluster["n0"].backup(tmp_path / "backup")
         cluster["n1"].bounded("stock").increment(100)
         await cluster.converged()
@@ -172,6 +196,7 @@ async def test_undelete_charges_no_old_sale_to_a_new_stock(tmp_path):
         cluster["n0"].drop("stock")
         cluster["n0"].bounded("stock").increment(50)
         await trio.sleep(60)
-        await cluster["n0"].restore(tmp_path / "backup", undelete=True)
+        with pytest.raises(BackupError, match="used again after its drop"):
+            await cluster["n0"].restore(tmp_path / "backup", undelete=True)
         await cluster.converged()
         assert values(cluster) == {50}

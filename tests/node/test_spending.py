@@ -1,5 +1,6 @@
 """Tests rights on demand, drops of counters and extensions during an outage, with whole nodes."""
 
+import asyncio
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
@@ -9,7 +10,7 @@ import pytest
 import trio
 
 from coterie.crdt import CrdtError, GCounter, InsufficientRights
-from coterie.node import BlockingNode, Config, NodeError, internal_api
+from coterie.node import AsyncioNode, BlockingNode, Config, NodeError, internal_api
 from coterie.sim import Faults
 from coterie.sim.app import SimulatedCluster, run
 from tests.node.simulated import simulated
@@ -121,6 +122,38 @@ async def test_stopped_keeper_receives_its_first_stock():
         assert stock.shares() == {"n0": 3, "n2": 7}
         till = await cluster.restart("n2")
         await cluster.until(lambda: till.bounded("stock").rights == 7, 30)
+
+
+@simulated
+async def test_keeper_with_a_new_disk_is_told_apart_from_its_old_disk():
+    async with SimulatedCluster(2, per_node={"n1": {"keep_rights": True}}) as cluster:
+        await stock_up(cluster, "n1", 10)
+        await stock_up(cluster, "n0", 90)
+        cluster.crash("n1")
+        await trio.sleep(30)
+        await (await cluster.restart("n1", lose_disk=True)).wait_ready()
+        await cluster.converged()
+        await cluster.leave("n1")
+        stock = cluster["n0"].bounded("stock")
+        stock.transfer(20, "n1")
+        assert (stock.shares()["n1"], sum(stock.shares().values())) == (20, 100)
+        cluster["n0"].force_leave("n1", disk_gone=True)
+        await trio.sleep(30)
+        assert stock.shares() == {"n0": 80, "n1": 20}
+
+
+def test_asyncio_timeout_hides_no_sale(tmp_path):
+    async def main():
+        sold = 0
+        async with AsyncioNode(Config(bind="127.0.0.1:0", data_dir=tmp_path)) as node:
+            node.bounded("stock").increment(100)
+            for number in range(100):
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(node.spend("stock"), number / 50_000)
+                    sold += 1
+            assert node.bounded("stock").value == 100 - sold
+
+    asyncio.run(main())
 
 
 @simulated
