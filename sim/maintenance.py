@@ -200,7 +200,7 @@ def undelete(node: Handle, chunks: list[bytes]) -> bool:
     # A real node would have merged the backup first.
     if not node._unpaused_peer().store.context.covers(restoration.saved_context):
         return False
-    for _ in restoration.rewrite(Tally()):
+    for _ in restoration.rewrite():
         pass
     return restoration.undeleted > 0
 

@@ -5,7 +5,6 @@ import trio
 
 from coterie import BlockingNode, Config
 from coterie.sim.app import SimulatedCluster, run, system
-from tests.waiting import until
 
 
 @pytest.mark.parametrize("is_lent", [False, True])
@@ -100,11 +99,13 @@ def test_takeover_includes_a_counter_whose_deadline_it_extends(tmp_path):
     run(main, seed=1)
 
 
-def test_master_passes_the_rights_of_a_worker_to_the_next_worker():
+def test_next_worker_sells_the_rights_that_its_master_has_inherited():
     with BlockingNode(Config(name="master", bind="127.0.0.1:0")) as master:
         master._before_server_fork()
-        config = Config(name="worker", bind="127.0.0.1:0", join=[str(master.address)])
+        join = [str(master.address)]
+        config = Config(name="worker", bind="127.0.0.1:0", join=join, data_dir=":memory:")
         with BlockingNode(config) as worker:
             worker.bounded("stock").increment(100)
         with BlockingNode(config) as worker:
-            until(lambda: worker.bounded("stock").rights == 100)
+            worker.spend("stock", 100, timeout=30)
+            assert worker.bounded("stock").value == 0

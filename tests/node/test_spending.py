@@ -142,6 +142,24 @@ async def test_keeper_with_a_new_disk_is_told_apart_from_its_old_disk():
         assert stock.shares() == {"n0": 80, "n1": 20}
 
 
+@simulated
+async def test_restarted_keeper_sells_its_own_stock_after_its_link_has_dropped():
+    settings = {"profile": "wan", "per_node": {"n1": {"keep_rights": True}}}
+    faults = Faults(delay=0.04, bandwidth=100_000)
+    async with SimulatedCluster(2, faults=faults, **settings) as cluster:
+        await stock_up(cluster, "n1", 20)
+        await trio.sleep(10)
+        cluster.crash("n1")
+        random = Random(1)
+        cluster["n0"].map("prices").update({f"{n}": random.randbytes(200) for n in range(2000)})
+        await trio.sleep(300)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cluster.restart, "n1")
+            await trio.sleep(0.5)
+            cluster.partition({"n1"})
+        await cluster.until(lambda: cluster["n1"].bounded("stock").rights == 20, 20)
+
+
 def test_asyncio_timeout_hides_no_sale(tmp_path):
     async def main():
         sold = 0

@@ -10,7 +10,7 @@ from coterie.node import internal_api
 def config(name, *others, **settings):
     join = [str(other.address) for other in others]
     settings = {"bind": "127.0.0.1:0", "profile": "local", "join": join} | settings
-    return Config(name=name, **settings)
+    return Config(name=name, **{"data_dir": ":memory:"} | settings)
 
 
 def change_settings(node, **settings):

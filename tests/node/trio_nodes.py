@@ -14,7 +14,7 @@ from coterie.node import (
 
 def config(name: str, **settings: Any) -> Config:
     defaults = {"bind": "127.0.0.1:0", "secret": "between us", "profile": "local"}
-    return Config(name=name, **(defaults | settings))
+    return Config(name=name, **(defaults | {"data_dir": ":memory:"} | settings))
 
 
 def states(node: Node) -> list[str]:

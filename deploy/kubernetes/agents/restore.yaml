@@ -18,7 +18,7 @@ spec:
     seccompProfile: { type: RuntimeDefault }
   containers:
     - name: restore
-      image: coterie:0.14.0
+      image: coterie:0.15.0
       command: [sleep, 4h]
       env:
         - { name: COTERIE_AGENT, value: "coterie-api:7848" }

@@ -25,7 +25,6 @@ def test_unknown_scheduling_policy_counts_as_the_default(monkeypatch):
     assert own_limits() == expected
 
 
-@pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="this Python has no shared memory")
 def test_memory_that_cannot_be_wiped_is_not_shared(monkeypatch):
     """Imitate gVisor. After the error, the agent serves all reads through its socket."""
 

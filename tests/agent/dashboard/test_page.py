@@ -472,6 +472,7 @@ def test_every_data_type_can_be_edited(tab, agents, console_errors):
     open_new(tab, "stock", "bounded")
     tab.click(".value-pane button", "Add")
     tab.wait_for_text("rights to subtract 1", ".value-pane")
+    tab.wait_for_text("Rights by member: ", ".shares")
     tab.click(".value-pane button", "Subtract")
     wait_for_value(0, "bounded", "stock")
     tab.wait_for_text("rights to subtract 0", ".value-pane")

@@ -15,7 +15,8 @@ from tests.agent.http.calling import http_request
 @asynccontextmanager
 async def served(**settings):
     """Run an agent with `settings`, and yield its HTTP address without the scheme."""
-    config = Config(name="agent", **{"bind": "127.0.0.1:0", "http": "127.0.0.1:0"} | settings)
+    defaults = {"bind": "127.0.0.1:0", "http": "127.0.0.1:0", "data_dir": ":memory:"}
+    config = Config(name="agent", **defaults | settings)
     with open_listeners(config) as listeners, open_discovery_listeners(config) as discovery:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(serve, config, listeners, discovery=discovery))

@@ -229,3 +229,25 @@ def test_set_in_an_ormap_keeps_equal_elements_apart(agent, capsys):
         run_ok(capsys, "ormap", "add", "mixed", "set", element)
     for path in (["mixed"], ["mixed", "set"]):
         assert {"1", "true"} == set(re.findall("1|true", run_ok(capsys, "ormap", "get", *path)))
+
+
+def test_bounded_counter_lists_its_shares_and_refuses_a_negative_sale(agent, capsys):
+    run_ok(capsys, "bounded", "increment", "cli-stock", "7")
+    assert "negative" in run_failing(capsys, 2, "bounded", "decrement", "cli-stock", "-5")
+    assert json.loads(run_ok(capsys, "bounded", "shares", "cli-stock")) == {"solo": 7}
+
+
+def test_restore_that_falls_short_fails_unless_it_reports(agent, capsys, tmp_path):
+    run_ok(capsys, "bounded", "increment", "cli-saved", "7")
+    run_ok(capsys, "register", "set", "cli-price", "3")
+    assert run("backup", str(tmp_path / "backup")) == 0
+    capsys.readouterr()
+    run_ok(capsys, "bounded", "decrement", "cli-saved")
+    run_ok(capsys, "register", "set", "cli-price", "0")
+    names = "--only", "cli-saved", "--only", "cli-price"
+    restore = "restore", str(tmp_path / "backup"), "--rollback", *names
+    assert "nothing was changed" in run_failing(capsys, 1, *restore)
+    assert run_ok(capsys, "register", "get", "cli-price") == "0\n"
+    assert run(*restore, "--report") == 0
+    assert "the value is 6 instead of 7" in capsys.readouterr().err
+    assert run_ok(capsys, "register", "get", "cli-price") == "3\n"

@@ -89,18 +89,24 @@ async def use_new_names(node: Node, name: str):
 
 
 def count_reachable(node):
-    """Count the objects that `node` keeps alive."""
+    """Count the objects that `node` keeps alive, and the references to large integers.
+
+    Python shares the integers up to 1,024, so their objects multiply when the counters pass that.
+    """
     outside = (type, ModuleType, FunctionType, BuiltinFunctionType, trio.lowlevel.Task)
     outside += (trio.Nursery, SimulatedCluster, SimulatedSystem, AppHost)
     seen = {id(node): node}
     pending = [node]
+    integers = 0
     while pending:
         for each in gc.get_referents(pending.pop()):
             is_simulator = type(each).__module__.startswith(("coterie.sim", "trio", "logging"))
-            if id(each) not in seen and not isinstance(each, outside) and not is_simulator:
+            if type(each) is int:
+                integers += each > 256
+            elif id(each) not in seen and not isinstance(each, outside) and not is_simulator:
                 seen[id(each)] = each
                 pending.append(each)
-    return len(seen)
+    return len(seen) + integers
 
 
 async def measure(cluster):
