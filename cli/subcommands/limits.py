@@ -16,7 +16,7 @@ from coterie.cli.subcommands.common import (
 def add(subparsers: Subparsers) -> None:
     text = "enforce a cluster-wide rate limit"
     actions = add_group(subparsers, "limit", text)
-    hit = add_subcommand(actions, "hit", run_hit, timeout=1.0)
+    hit = add_subcommand(actions, "hit", run_hit, timeout=1.0, keyed=True)
     hit.add_argument("name")
     hit.add_argument(
         "key", nargs="?", default="", help="what to count separately, such as a user ID"

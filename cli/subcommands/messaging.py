@@ -27,6 +27,7 @@ from coterie.cli.subcommands.common import (
     client,
     show,
     show_table,
+    write,
 )
 from coterie.cli.subcommands.long_running import print_line, reconnecting_stream
 from coterie.cli.subcommands.values import JSON_LINES_REASON, JSON_LINES_REMEDY, is_json_lines
@@ -37,7 +38,7 @@ RECONNECT_TIMEOUT_SECONDS = 10.0
 
 
 def add(subparsers: Subparsers) -> None:
-    event = add_subcommand(subparsers, "event", run_event)
+    event = add_subcommand(subparsers, "event", run_event, keyed=True)
     _add_topic(event)
     query = add_subcommand(subparsers, "query", run_query, timeout=5.0)
     _add_topic(query)
@@ -99,9 +100,7 @@ def _payload(args: argparse.Namespace) -> Any:
 def run_event(args: argparse.Namespace) -> int:
     """Broadcast a user event to all members."""
     body = json.dumps({"topic": args.topic, "payload": _payload(args)})
-    with client(args) as agent:
-        content = agent.request("POST", "v1", "broadcast", body=body)
-    return show(args, content, "")
+    return show(args, write(args, "POST", "v1", "broadcast", body=body), "")
 
 
 def run_query(args: argparse.Namespace) -> int:

@@ -26,7 +26,7 @@ def create_app(node: AsyncioNode) -> FastAPI:
     async def like(post: str) -> None:
         """Increment a counter, which merges concurrent changes, and wait until it is on disk."""
         node.ormap("likes").counter(post).increment()
-        await node.sync(acks=1, timeout=5)
+        await node.sync()
 
     @app.get("/likes/{post}")
     async def count(post: str) -> int:

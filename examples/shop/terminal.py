@@ -25,7 +25,7 @@ class Office:
         with self.node.batch():
             stock.increment(count)
             stock.transfer(count, terminal)
-        await self.node.sync(acks=1, timeout=10)
+        await self.node.sync()
 
     def stock(self, product: str) -> dict[str, int]:
         """Return how many items each terminal has, as far as the office knows."""
@@ -56,7 +56,7 @@ class Terminal:
             self.node.bounded(f"stock/{product}").decrement()
             # The time orders the log, and the suffix keeps simultaneous sales apart.
             self.sales[f"{at.astimezone(UTC):%Y-%m-%d %H:%M:%S.%f} {uuid4()}"] = sale
-        await self.node.sync(acks=1, timeout=10)
+        await self.node.sync()
 
     def sales_on(self, day: date) -> list[Any]:
         """Return the known sales of all terminals on a day in UTC, oldest first."""

@@ -22,22 +22,29 @@ leaves a busy host a margin below the documented 15 seconds.
 
 RETRY_INTERVAL_SECONDS = 0.01
 
+WAIT_REMEDY = (
+    "repeat the call when the node is ready (`wait_ready`, or `coterie wait ready`); to found a"
+    " new cluster instead, start with `bootstrap = true` and without `min_members`"
+)
+
 T = TypeVar("T")
 
 
 class InitialDataMissing(NodeError):  # noqa: N818  (names a state)
-    """A key was not found, but the node is still starting. Nothing was changed.
+    """The call depends on data that the node has not received yet. Nothing was changed.
 
     Attributes:
         may_wait: Whether the node's start began less than `MAX_START_WAIT_SECONDS` ago.
     """
 
-    def __init__(self, subject: str, reason: str, *, may_wait: bool) -> None:
+    def __init__(
+        self, subject: str, reason: str, *, may_wait: bool, remedy: str = WAIT_REMEDY
+    ) -> None:
         self.may_wait = may_wait
         super().__init__(
             f"cannot tell whether {subject} exists, because the node is still starting",
             why=reason,
-            remedy="repeat the call when the node is ready",
+            remedy=remedy,
         )
 
 

@@ -135,6 +135,7 @@ class Exemption(StrEnum):
     READY_WITHOUT_DATA = "the member became ready without the announced data", "DATA-10"
     COUNTER_REWRITTEN = "a counter without resets was erased, undeleted or has expired", "DATA-16"
     CHANGE_RACED_WITH_DROP = "a member added to a counter before it heard of its drop", "DATA-59"
+    WRITER_FORCED_OUT = "a member that was forced to leave changed a dropped counter", "DATA-16"
     ALL_DIRECTORIES_COPIED = "all directories were copied", "DATA-19"
     NAME_EXPIRED = "the name has expired", "DATA-49 DATA-50"
     # Puts that outlive a tombstone.

@@ -486,6 +486,10 @@ async def test_unusual_option_does_not_break_a_name_for_other_clients():
         register(agent, count=1)
         subnet = dns.edns.GenericOption(dns.edns.OptionType.ECS, bytes(4))
         query = dns.message.make_query("web.service.consul", "A", payload=1232, options=[subnet])
-        with suppress(dns.exception.DNSException):
-            await dns.asyncquery.udp(query, agent.dns.host, port=agent.dns.port, timeout=1)
-        assert await record_strings(agent, "web.service.consul", payload=1232) == ["127.0.0.1"]
+        # The agent's own responder may empty its cache between two queries, and so hide the fault.
+        zone = dns_zone.Zone(agent.node, "dc1")
+        responder = dns_responder.Responder(zone, lambda: True, lambda: False)
+        responder.respond_udp(query.to_wire())
+        plain = dns.message.make_query("web.service.consul", "A", payload=1232)
+        reply = dns.message.from_wire(responder.respond_udp(plain.to_wire()))
+        assert [str(record) for records in reply.answer for record in records] == ["127.0.0.1"]

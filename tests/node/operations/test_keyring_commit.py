@@ -1,4 +1,4 @@
-"""A change of the keyring succeeds only once the caller's disk has it."""
+"""A change of the keyring succeeds only once the disks of all members have it."""
 
 from contextlib import asynccontextmanager
 
@@ -78,3 +78,34 @@ async def test_expulsion_does_not_succeed_if_its_commit_fails(tmp_path):
     with pytest.raises(DiskError):
         await expel()
     assert not results
+
+
+@pytest.mark.parametrize("change", CHANGES)
+async def test_change_waits_for_the_commit_of_another_member(tmp_path, change):
+    secret = new_secret()
+    is_committing, resumed = trio.Event(), trio.Event()
+    async with Node(config("a", secret=secret)) as node:
+        settings = {"secret": secret, "join": [str(node.address)]}
+        async with Node(config("c", **settings, data_dir=tmp_path)) as other:
+            async with Node(config("b", **settings)):
+                await eventually(lambda: len(node.members(state="alive")) == 3)
+                spare = await node.keys.add(new_secret())
+            await eventually(lambda: len(node.members(state="alive")) == 2)
+            runtime = runtime_of(other)
+            keys = runtime.active_peer().components.keys
+            version, write = keys.ring.version, runtime.disk.write
+
+            async def write_later(records):
+                if keys.ring.version > version:
+                    is_committing.set()
+                    await resumed.wait()
+                await write(records)
+
+            runtime.disk.write = write_later
+            try:
+                with pytest.raises(SyncTimeout) as caught:
+                    await CHANGES[change](node, spare, timeout=2)
+            finally:
+                resumed.set()
+    assert is_committing.is_set()
+    assert caught.value.missing == ("c",)

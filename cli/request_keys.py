@@ -1,0 +1,47 @@
+"""Sends the writes of a command with idempotency keys, so that the user can repeat the command."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from collections.abc import Callable, Mapping
+from itertools import count
+from typing import Any
+
+from coterie.agent.client import AgentProblemError, AgentUnreachableError
+
+Response = dict[str, Any]
+
+
+def send_once(
+    args: argparse.Namespace, send: Callable[..., Response], headers: Mapping[str, str]
+) -> Response:
+    """Call `send` with `headers`, and with a key if the subcommand has `--idempotency-key`."""
+    if "idempotency_key" not in args:
+        return send(headers=headers)
+    is_new = args.idempotency_key is None
+    key, numbers = vars(args).setdefault(
+        "request_keys", (os.urandom(12).hex() if is_new else args.idempotency_key, count())
+    )
+    # Each request of a command needs a key of its own.
+    number = next(numbers)
+    keyed = {**headers, "Idempotency-Key": f"{key}.{number}" if number else key}
+    if is_new:
+        keyed["Prefer"] = ", ".join(filter(None, (headers.get("Prefer"), "new-key")))
+    try:
+        return send(headers=keyed)
+    except AgentProblemError as error:
+        # An agent of 0.14.0 refuses a key for a sharded map, and for the largest writes.
+        if error.status == 400 and is_new:
+            return send(headers=headers)
+        if error.status == 503:
+            error.add_note(_repeat_hint(key))
+        raise
+    except AgentUnreachableError as error:
+        if error.was_sent:
+            error.add_note(_repeat_hint(key))
+        raise
+
+
+def _repeat_hint(key: str) -> str:
+    return f"to repeat the command safely, add --idempotency-key {key}"

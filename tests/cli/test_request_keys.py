@@ -1,0 +1,41 @@
+"""The CLI sends idempotency keys, so that a command with an unknown outcome can be repeated."""
+
+import re
+
+import pytest
+
+from coterie.agent import attach
+from coterie.agent.client import AgentProblemError, Client
+from coterie.cli.applications import find_socket
+from tests.cli.running import run_failing, run_ok
+from tests.node.sharded_cluster import member
+
+
+@pytest.fixture(autouse=True)
+def node(application, monkeypatch):
+    with member("a", application=application) as node:
+        attach(node)
+        monkeypatch.setenv("COTERIE_AGENT", find_socket(application))
+        yield node
+
+
+def test_failed_command_names_the_key_with_which_it_counts_once(capsys, node):
+    command = "counter", "increment", "paid", "50"
+    message = run_failing(capsys, 1, *command, "--acks", "2", "--timeout", "50ms")
+    option = re.search(r"--idempotency-key \w+", message)[0].split()
+    assert run_ok(capsys, *command, *option) == "50\n"
+    assert run_ok(capsys, *command) == "100\n"
+
+
+def test_write_is_repeated_without_a_key_if_an_older_agent_refuses_it(capsys, node, monkeypatch):
+    request = Client.request
+
+    def refuse_keys(self, *path, headers=None, **options):
+        if "Idempotency-Key" in (headers or {}):
+            raise AgentProblemError(400, {"detail": "no keys"})
+        return request(self, *path, headers=headers, **options)
+
+    monkeypatch.setattr(Client, "request", refuse_keys)
+    run_ok(capsys, "sharded", "put", "m", "k", "1")
+    assert node.sharded("m").get("k") == 1
+    run_failing(capsys, 2, "sharded", "put", "m", "k", "2", "--idempotency-key", "mine")
