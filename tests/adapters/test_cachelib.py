@@ -12,6 +12,7 @@ from flask_session import Session
 from coterie import BlockingNode
 from coterie.adapters import use
 from coterie.adapters.cachelib import CoterieCache
+from coterie.node.caches import replicated_cache
 from tests.node.trio_nodes import config
 
 pytestmark = pytest.mark.usefixtures("node")
@@ -253,3 +254,16 @@ def test_override_deletes_a_tree_of_numbered_keys():
     cache.set_many({key: keys[depth + 1 : depth + 2] for depth, key in enumerate(keys)})
     cache.delete("book")
     assert cache.keys() == []
+
+
+@pytest.mark.parametrize(("threshold", "is_kept"), [(None, True), (20, False)])
+def test_sessions_are_evicted_only_for_an_explicit_threshold(monkeypatch, threshold, is_kept):
+    monkeypatch.setattr(replicated_cache, "DEFAULT_MAX_ENTRIES", 20)
+    cache = CoterieCache(f"sessions {threshold}", threshold=threshold)
+    cache.set("session:ann", "logged in")
+    for number in range(100):
+        cache.set(f"session:{number}", "anonymous")
+    for number in range(100):
+        cache.set(f"page {number}", "text")
+    assert cache.has("session:ann") is is_kept
+    assert not cache.has("page 0")

@@ -6,9 +6,10 @@ import shutil
 import signal
 import subprocess
 import sys
+from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from coterie.node.local_group.runtime_dirs import group_directories
+from coterie.node.local_group.runtime_dirs import directory_name, group_directories
 from tests.waiting import until
 
 PROGRAM = """
@@ -124,7 +125,8 @@ class Worker:
 
 
 def clean_up(application):
-    for directory in group_directories(application):
+    state = Path.home() / ".local/state/coterie" / directory_name(application)
+    for directory in (*group_directories(application), state):
         shutil.rmtree(directory, ignore_errors=True)
 
 

@@ -5,7 +5,7 @@ import socket
 import pytest
 import trio
 
-from coterie.node import Node, NodeError, SyncTimeout
+from coterie.node import Node, NodeError, StartError, SyncTimeout
 from coterie.node.data.subscriptions import Snapshot
 from coterie.node.internal_api import runtime_of
 from tests.node.trio_nodes import config
@@ -102,3 +102,13 @@ async def test_sync_without_a_disk_waits_for_a_second_member_if_one_runs():
                 a.counter("c").increment()
                 await a.sync()
                 assert b.counter("c").value == total
+
+
+async def test_rejected_node_without_data_does_not_start_unless_it_may_found_a_cluster():
+    async with Node(config("old")) as old:
+        settings = {"join": [str(old.address)], "secret": "another", "ready_timeout": 1}
+        with pytest.raises(StartError, match="its cluster rejects it"):
+            async with Node(config("new", **settings)):
+                pass
+        async with Node(config("founder", bootstrap=True, **settings)) as founder:
+            assert founder.phase == "running"
