@@ -6,7 +6,9 @@ import argparse
 import os
 from collections.abc import Callable, Mapping
 from itertools import count
+from string import punctuation
 from typing import Any
+from urllib.parse import quote
 
 from coterie.agent.client import AgentProblemError, AgentUnreachableError
 
@@ -25,7 +27,8 @@ def send_once(
     )
     # Each request of a command needs a key of its own.
     number = next(numbers)
-    keyed = {**headers, "Idempotency-Key": f"{key}.{number}" if number else key}
+    header = quote(f"{key}.{number}" if number else key, safe=punctuation)
+    keyed = {**headers, "Idempotency-Key": header}
     if is_new:
         keyed["Prefer"] = ", ".join(filter(None, (headers.get("Prefer"), "new-key")))
     try:

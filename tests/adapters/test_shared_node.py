@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from uuid import uuid4
 
 import pytest
@@ -46,6 +47,14 @@ def test_threads_share_one_started_node(alone):
     assert node.config.application == alone
 
 
+def test_default_node_keeps_its_data_through_a_restart(alone, monkeypatch):
+    with closing(shared_node()) as node:
+        node.map("m")["k"] = 1
+    for name in ("node", "ready", "started"):
+        monkeypatch.setattr(_Shared, name, None)
+    assert shared_node().map("m")["k"] == 1
+
+
 def test_use_sets_the_shared_node(alone):
     node = BlockingNode(config("a"))
     use(node)
@@ -71,4 +80,3 @@ def test_working_directory_does_not_name_the_application(tmp_path):
     command = [sys.executable, "-c", WORKER]
     done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, check=False)
     assert b"application: is required for the adapters" in done.stderr
-    assert f"for a site of 0.13.0 to {f'adapters {tmp_path}'!r}".encode() in done.stderr

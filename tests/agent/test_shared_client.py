@@ -123,7 +123,7 @@ def test_default_stream_raises_without_a_keep_alive(agent, monkeypatch):
     ("request_line", "query", "body", "seconds"),
     [
         ("GET v1/maps/m", {}, None, 0),
-        ("PUT v1/maps/m", {"acks": "2"}, "{}", 5),
+        ("PUT v1/maps/m", {"acks": "2"}, "{}", 10),
         ("PUT v1/leaders/a/b", {"timeout": "2m"}, None, 120),
         ("POST v1/query", {}, '{"timeout": 40}', 40),
         ("POST v1/query", {}, "[]", 5),

@@ -25,6 +25,8 @@ def test_failed_command_names_the_key_with_which_it_counts_once(capsys, node):
     option = re.search(r"--idempotency-key \w+", message)[0].split()
     assert run_ok(capsys, *command, *option) == "50\n"
     assert run_ok(capsys, *command) == "100\n"
+    for _ in range(2):
+        assert run_ok(capsys, *command, "--idempotency-key", "ключ 1") == "150\n"
 
 
 def test_write_is_repeated_without_a_key_if_an_older_agent_refuses_it(capsys, node, monkeypatch):

@@ -742,7 +742,7 @@ async def test_malformed_or_oversized_request_is_rejected(request_, status):
 
 async def test_catalog_read_waits_for_initial_sync(monkeypatch):
     monkeypatch.setattr(application, "READY_TIMEOUT_SECONDS", 0.05)
-    async with discovery_agent(join=[UNUSED_ADDRESS]) as agent:
+    async with discovery_agent(join=[UNUSED_ADDRESS], ready_timeout=0) as agent:
         assert not agent.node.readiness.ready
         reply = await agent.http_request("GET", "catalog/services")
         assert (reply.status, b"No cluster leader" in reply.body) == (500, True)

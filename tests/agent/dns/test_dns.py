@@ -392,7 +392,7 @@ async def test_response_is_sent_from_queried_address():
 
 
 async def test_query_returns_servfail_before_initial_sync():
-    async with discovery_agent(join=[UNUSED_ADDRESS]) as agent:
+    async with discovery_agent(join=[UNUSED_ADDRESS], ready_timeout=0) as agent:
         reply = await resolve(agent, "web.service.consul")
         assert reply.rcode() == dns.rcode.SERVFAIL
 

@@ -22,6 +22,8 @@ def test_every_operation_has_rpc(name, operation):
     calls = services()["coterie.v1.Data"].methods_by_name
     if operation.name == "get":
         found = "Get" in calls and hasattr(v1, f"TYPE_{name.upper()}")
+    elif operation.name == "shares":
+        found = "shares" in v1.NamedValue.DESCRIPTOR.fields_by_name
     elif operation is DELETE:
         found = "Drop" in calls
     elif name in PLAIN:

@@ -34,8 +34,8 @@ def test_restore_recovers_deleted_entries_only_with_undelete(agent, capsys, tmp_
         "1 deleted entries were restored\n"
     )
     assert run_ok(capsys, "set", "get", "saved") == "x\n"
-    size = (tmp_path / "backup").stat().st_size
-    assert json.loads(run_reporting(capsys, "backup", path, "-o", "json")) == {"bytes": size}
+    summary = json.loads(run_reporting(capsys, "backup", path, "-o", "json"))
+    assert summary == {"bytes": (tmp_path / "backup").stat().st_size}
 
 
 def test_backup_and_restore_work_through_pipes(agent, tmp_path):

@@ -56,7 +56,8 @@ async def test_delayed_retry_does_not_undo_an_erasure():
 
 async def abandon_restore(cluster, path):
     """Cancel a restore whose pushes of "key" get lost, and return the caller and these pushes."""
-    async with SimulatedCluster(nodes=1) as source:
+    # With the same seed, the two clusters would have members with the same identity.
+    async with SimulatedCluster(nodes=1, seed=2) as source:
         await fill(source, {"key": "saved value"})
         await source["n0"].backup(path)
     await fill(cluster, {"other": 0})

@@ -291,7 +291,8 @@ def test_service_address_is_contacted_but_not_advertised():
 
         async def main():
             join = ["10.96.0.10", "10.96.0.11", "10.9.1.5"]
-            async with Node(Config(name="a", bind="0.0.0.0", secret="s", join=join)) as node:
+            config = Config(name="a", bind="0.0.0.0", secret="s", join=join, ready_timeout=0)
+            async with Node(config) as node:
                 # The requests arrive at the node itself, but a retry may reach another member.
                 with trio.fail_after(8):
                     while not node._runtime.peer.joined:

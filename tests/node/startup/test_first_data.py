@@ -50,6 +50,13 @@ async def test_read_or_removal_raises_also_in_a_batch(cut_off, read):
         READS[read](cut_off)
 
 
+async def test_erasure_raises_and_repr_does_not(cut_off):
+    with pytest.raises(NodeError, match="still starting"):
+        await cut_off.erase("m")
+    for value in cut_off.map("m"), cut_off.map("m", type=int), cut_off.register("r", type=int):
+        assert "without the cluster's data" in repr(value)
+
+
 async def test_writes_succeed_and_a_watch_waits_for_the_data(cut_off):
     cut_off.map("points")["ann"] = 1
     cut_off.map("typed", type=int)["k"] = 1
