@@ -18,18 +18,9 @@ import sys
 from collections import Counter
 from collections.abc import Sequence
 from multiprocessing import Pool
-from typing import NamedTuple
 
-from tests.deployments.history import History, run_history, run_scenario
+from tests.deployments.history import Job
 from tests.deployments.scenarios.catalog import SCENARIOS, count_seeds
-
-
-class Job(NamedTuple):
-    seed: int
-    scenario: str | None = None
-
-    def run(self) -> History:
-        return run_scenario(self.scenario, self.seed) if self.scenario else run_history(self.seed)
 
 
 def list_jobs(seeds: range, only: str | None) -> list[Job]:
