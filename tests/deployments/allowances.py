@@ -103,6 +103,9 @@ A17. If a new cluster loses its majority before a survivor has compared its cloc
 A18. If an update was lost with a killed process although later updates arrived, the tombstones of
     the later updates may stay forever, because no member can rule out that the lost update will
     still arrive. The killed process may have made the update, or have received it from a leaver.
+A19. After a fault or a stop, the drop of a shared counter may be refused, and then changes nothing.
+A20. A process that has not had its cluster's data only puts entries. That happens only after a
+    fault, or in a large setup.
 
 Real processes cannot be inspected at one instant, so the soak omits `promises.py`, `garbage.py`,
 pauses, and the operations that need the thresholds of `thresholds.py`.

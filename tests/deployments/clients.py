@@ -14,7 +14,7 @@ from trio import current_time
 from coterie.node import SyncTimeout
 from tests.deployments.allowances import MAX_SPLIT_START_SECONDS, MAX_START_SECONDS, call_timeout
 from tests.deployments.fleet import Process
-from tests.deployments.ledger import Ledger, Write, context_of
+from tests.deployments.ledger import Ledger, Write, context_of, has_data
 from tests.deployments.promises import Promises
 from tests.deployments.timeline import Timeline
 from tests.deployments.workloads.batches import Batches
@@ -167,6 +167,8 @@ class Clients:
 
     def _write_before_exit(self, process: Process) -> None:
         self.maps.write_before_exit(process)
+        if not has_data(process):
+            return
         if self._random.random() < 0.5:
             self.values.change_all(process)
         if self._setup.uses_counters and self._random.random() < 0.5:
@@ -216,12 +218,20 @@ class Clients:
             delay = self._random.expovariate(BUSY_RATE / self._setup.size)
             await trio.sleep(delay * self._random.choice([0.02, 1, 2]))
             await trio.lowlevel.checkpoint_if_cancelled()
-            if not self._is_idle:
+            if not self._is_idle and not has_data(process):
+                self._write_without_data(process)
+            elif not self._is_idle:
                 self._active_requests += 1
                 try:
                     await (self._random.choice(self._focus) if self._focus else request)(process)
                 finally:
                     self._active_requests -= 1
+
+    def _write_without_data(self, process: Process) -> None:
+        """Put an entry, which must succeed. Only a fault or a download may prevent reads (A20)."""
+        if not self._setup.is_large and not self._timeline.has_fault_since(process.spawned_at):
+            self._timeline.fail(f"{process} has started without a fault, but cannot read")
+        self.maps.write_before_exit(process)
 
     async def _write(self, process: Process) -> None:
         if process.is_ready and not (readiness := process.node.readiness).ready:

@@ -10,7 +10,9 @@ from trio import current_time
 
 from coterie.crdt import CausalContext
 from coterie.crdt.core.context import Span
+from coterie.crdt.core.errors import WritersAbsent
 from coterie.node import internal_api
+from coterie.node.concurrency.initial_data import InitialDataMissing
 from coterie.node.coordination.handles import runtime_of
 from tests.deployments.allowances import (
     EXPIRY_PRECISION_SECONDS,
@@ -84,7 +86,13 @@ class Ledger:
     def write(self, process: Process, change, *arguments, ttl: float | None = None) -> Write:
         """Call `change(node, *arguments)`, and record its result as the value of a write."""
         began = current_time()
-        value, dots = process.call(_apply, change, arguments)
+        try:
+            value, dots = process.call(_apply, change, arguments)
+        except WritersAbsent:
+            fleet = self._timeline.fleet
+            if not self._timeline.faults and len(fleet.running) == len(fleet.processes):
+                raise
+            value, dots = None, []  # A19
         self.writes.append(Write(process, value, began, current_time(), ttl, dots))
         return self.writes[-1]
 
@@ -125,6 +133,19 @@ class Ledger:
 def context_of(process: Process) -> CausalContext:
     """Return the updates that a running process has seen."""
     return CausalContext(process.call(_list_spans))
+
+
+def has_data(process: Process) -> bool:
+    """Return whether a running process has had its cluster's data, and so may read (A20)."""
+    return process.is_ready or process.call(_can_read)
+
+
+def _can_read(node) -> bool:
+    try:
+        node.map("plain").get("")
+    except InitialDataMissing:
+        return False
+    return True
 
 
 def _list_spans(node) -> list[Span]:

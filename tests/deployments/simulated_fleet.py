@@ -104,7 +104,7 @@ class SimulatedFleet(Fleet):
             bind=str(slot.address),
             join=[*dict.fromkeys(join)],
             secret=b64encode(derive_bytes(self._run.seed, "secret")),
-            data_dir="data" if setup.has_disk(host) else None,
+            data_dir="data" if setup.has_disk(host) else ":memory:",
             tags=setup.tags_of(host),
             expected=setup.expected,
             observer=observer,

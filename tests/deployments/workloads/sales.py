@@ -5,7 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from trio import current_time
+
 from coterie.crdt import InsufficientRights
+from coterie.node import SyncTimeout
 from tests.deployments.fleet import Process
 from tests.deployments.ledger import Write
 from tests.deployments.workloads.base import Workload
@@ -38,10 +41,14 @@ class Sales(Workload):
                 sale.drops.append(drop)
             return
         amount = self._random.choice([1, 1, 4])
-        with suppress(InsufficientRights):
-            await process.call_async(_sell, sale.name, amount, self._timeout)
-            sale.sold += amount
-            self._timeline.counts["sales"] += 1
+        began = current_time()
+        try:
+            with suppress(InsufficientRights):
+                await process.call_async(_sell, sale.name, amount)
+                sale.sold += amount
+                self._timeline.counts["sales"] += 1
+        except SyncTimeout as error:
+            self._timeline.on_failed_call(process, began, error, 2)
         if sale.sold > STOCK and not self._has_lost_sales():
             self._fail(f"{process} has sold item {sale.sold} of {STOCK} in {sale.name}")
 
@@ -72,9 +79,8 @@ def _drop(node, name: str) -> bool:
     return False
 
 
-async def _sell(node, name: str, amount: int, timeout: float) -> None:
+async def _sell(node, name: str, amount: int) -> None:
     await node.spend(name, amount, timeout=1)
-    await node.sync(acks=1, timeout=timeout)
 
 
 def _read(node, name: str) -> int:
