@@ -2,9 +2,10 @@
 
 /** An error response from the agent. The status is 0 if the agent did not respond. */
 export class Problem extends Error {
-  constructor(status, detail) {
+  constructor(status, detail, tokenFile) {
     super(detail);
     this.status = status;
+    this.tokenFile = tokenFile; // Where an agent that cannot identify its local clients keeps their token.
   }
 }
 
@@ -30,7 +31,7 @@ async function exchange(url, options, consume) {
     const response = await fetch(url, { ...options, headers: { ...credentials(), ...options.headers } });
     if (response.ok) return await consume(response);
     const content = /json/.test(response.headers.get("Content-Type")) ? await response.json() : {};
-    throw new Problem(response.status, content.detail ?? `the response has the status ${response.status}`);
+    throw new Problem(response.status, content.detail ?? `the response has the status ${response.status}`, content.token_file);
   } catch (error) {
     throw error instanceof Problem ? error : new Problem(0, "the agent is not responding");
   }

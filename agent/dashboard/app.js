@@ -83,7 +83,7 @@ class App extends Component {
   }
 
   onProblem(problem) {
-    if (problem.status === 401) this.endLogin();
+    if (problem.status === 401) this.endLogin(problem.tokenFile ? `Enter the token in ${problem.tokenFile}` : "");
     else if (problem.status === 403) this.endLogin(problem.message);
     else this.setState({ lost: true });
   }

@@ -28,6 +28,7 @@ from typing import Any
 
 from coterie.agent.client import DEFAULT_TIMEOUT, AgentUnreachableError, Client
 from coterie.cli.subcommands.common import (
+    NegativeAnswer,
     Subparsers,
     UsageError,
     add_subcommand,
@@ -105,7 +106,7 @@ def _lead(args: argparse.Namespace, events: SimpleQueue[Event | Exception]) -> i
         reason = f"another member is the leader of {args.name!r}"
         if args.majority:
             reason = f"either the agent sees no majority, or {reason}"
-        raise NodeError(f"timed out: {reason}") from None
+        raise NegativeAnswer(f"timed out: {reason}") from None
     if isinstance(first, Exception):
         raise first
     environment = os.environ | {"COTERIE_TERM": first["term"], "COTERIE_AGENT": first["agent"]}

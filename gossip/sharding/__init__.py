@@ -30,6 +30,6 @@ Reading order:
 4. Moving data: `rebalancing`, and then the steps of its rounds: `round_planning`, `replica_lookup`,
    `comparison`, `round_reports`, `catch_up`, `replica_handoff`, `transfer_urgency`, `transfers`
    and `postponement`.
-5. Starting and stopping: `readiness`, `leave_progress` and `departures`.
+5. Starting and stopping: `readiness`, `leave_progress` and `lost_replicas`.
 6. Maintenance: `expiry`, `erasure`, `snapshots` and `snapshot_format`.
 """

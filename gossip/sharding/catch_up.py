@@ -23,8 +23,8 @@ from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 
 from .comparison import COMPLETE, RETAINED, WAS_COMPLETE
-from .departures import Departures
 from .expiry import loss_marker
+from .lost_replicas import LostReplicas
 from .placement import Placement, union
 from .readiness import ShardReadiness
 from .replicas import ShardReplica, ShardReplicas
@@ -54,7 +54,7 @@ class CatchUp:
         planner: RoundPlanner,
         transfers: Transfers,
         readiness: ShardReadiness,
-        departures: Departures,
+        lost_replicas: LostReplicas,
     ) -> None:
         self._shared = shared
         self._membership = shared.membership
@@ -63,7 +63,7 @@ class CatchUp:
         self._planner = planner
         self._transfers = transfers
         self._readiness = readiness
-        self._departures = departures
+        self._lost_replicas = lost_replicas
 
     def advance(self, shard_id: int, replica: ShardReplica, round_: Round, now: int) -> None:
         """Mark a replica as complete, or queue fetches of its missing data."""
@@ -131,7 +131,7 @@ class CatchUp:
         if round_.is_awaited(shard_id):
             replica.is_blocked = True
         elif round_.has_same_participants:
-            self._departures.on_rebuilt(shard_id, has_writes=len(replica.shard) > 0)
+            self._lost_replicas.on_rebuilt(shard_id, has_writes=len(replica.shard) > 0)
             # These members may return with old writes, so expired entries must leave tombstones.
             for name in previous_holders:
                 replica.shard.add_marker(loss_marker(name, absent[name]))

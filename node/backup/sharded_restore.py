@@ -239,7 +239,7 @@ class ShardRestore:
                 problem,
                 why=f"some shards are waiting for {', '.join(awaited)}",
                 remedy="reconnect or restart these members; only if they have stopped permanently,"
-                f" run `coterie force-leave {' '.join(awaited)}`",
+                f" run `coterie force-leave {' '.join(awaited)} --lose-shards`",
             )
         return CopiesUnreachable(
             problem,

@@ -258,7 +258,7 @@ def test_every_line_of_json_log_is_an_object() -> None:
             timeout=60,
             check=False,
         )
-    assert done.returncode == 1
+    assert done.returncode == 4
     *_, last = [json.loads(line) for line in done.stderr.splitlines()]
     assert last["event"] == "other"
     assert f"cannot serve HTTP on 127.0.0.1:{port}" in last["message"]

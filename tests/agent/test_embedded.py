@@ -106,7 +106,7 @@ def test_doctor_and_monitor_see_the_log_of_the_node(node, application, cli):
 def test_request_to_leave_is_rejected(node, cli):
     attach(node)
     code, output = cli("leave")
-    assert (code, "leaves with its application" in output, node.phase) == (1, True, "running")
+    assert (code, "leaves with its application" in output, node.phase) == (4, True, "running")
 
 
 def test_socket_is_private_recreated_and_removed(node, application, cli):
@@ -262,3 +262,8 @@ def test_attach_warns_about_sockets_that_it_cannot_bind(application, tmp_path, m
     with BlockingNode(Config.local(application)) as node:
         attach(node, http=f"unix:{file}")
         until(lambda: "is not a socket" in caplog.text and "set TMPDIR" in caplog.text)
+
+
+def test_embedded_node_refuses_the_setting_http():
+    with pytest.raises(ConfigError, match="attach"):
+        BlockingNode(Config(bind="127.0.0.1:0", http="127.0.0.1:0")).start()

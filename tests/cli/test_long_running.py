@@ -150,7 +150,7 @@ def test_render_once_gives_up_if_agent_stays_unreachable(
     out.write_text("before")
     command = "render", str(template), str(out), "--once"
     monkeypatch.setattr(render, "ONCE_TIMEOUT_SECONDS", 0.0)
-    error = run_failing(capsys, 1, *command, "--agent", UNUSED_ADDRESS)
+    error = run_failing(capsys, 4, *command, "--agent", UNUSED_ADDRESS)
     assert "gave up after 0 s (cannot reach" in error
     assert out.read_text() == "before"
 
@@ -158,12 +158,12 @@ def test_render_once_gives_up_if_agent_stays_unreachable(
 @pytest.mark.parametrize(
     ("arguments", "code", "message"),
     [
-        (["absent", "out"], 1, "template not found"),
-        (["template", "absent/out"], 1, "no such directory"),
-        (["template", "."], 1, "not a regular file"),
+        (["absent", "out"], 4, "template not found"),
+        (["template", "absent/out"], 4, "no such directory"),
+        (["template", "."], 4, "not a regular file"),
         (["template", "out", "--exec", "./absent"], 2, "command not found: './absent'"),
         (["template", "out", "--agent", "ftp://a"], 2, "invalid address"),
-        (["wrong", "out"], 1, "'nothing' is undefined"),
+        (["wrong", "out"], 4, "'nothing' is undefined"),
     ],
 )
 def test_render_exits_on_error_at_startup(

@@ -21,7 +21,7 @@ def node(application, monkeypatch):
 
 def test_failed_command_names_the_key_with_which_it_counts_once(capsys, node):
     command = "counter", "increment", "paid", "50"
-    message = run_failing(capsys, 1, *command, "--acks", "2", "--timeout", "50ms")
+    message = run_failing(capsys, 4, *command, "--acks", "2", "--timeout", "50ms")
     option = re.search(r"--idempotency-key \w+", message)[0].split()
     assert run_ok(capsys, *command, *option) == "50\n"
     assert run_ok(capsys, *command) == "100\n"

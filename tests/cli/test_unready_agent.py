@@ -27,12 +27,12 @@ def unready(application, monkeypatch):
 def test_backup_fails_with_the_reason_and_keeps_the_file(capsys, tmp_path, monkeypatch):
     path = tmp_path / "nightly"
     path.write_bytes(b"good")
-    message = run_failing(capsys, 1, "backup", str(path), "--timeout", "200ms")
+    message = run_failing(capsys, 4, "backup", str(path), "--timeout", "200ms")
     assert "not ready after 0.2 s" in message
     assert REASON in message
     assert "--allow-unready" in message
     monkeypatch.setattr(backup, "READY_TIMEOUT_SECONDS", 0.05)
-    assert "after 0.05 s" in run_failing(capsys, 1, "backup", str(path), "--skip-sharded")
+    assert "after 0.05 s" in run_failing(capsys, 4, "backup", str(path), "--skip-sharded")
     assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"good"]
     run_reporting(capsys, "backup", str(path), "--allow-unready")
     assert path.read_bytes().startswith(backup.HEADER)
@@ -46,7 +46,7 @@ def test_backup_route_responds_with_503(application):
 
 
 def test_owner_mine_fails_with_the_reason(capsys):
-    assert REASON in run_failing(capsys, 1, "owner", "nightly", "--mine", "--timeout", "1s")
+    assert REASON in run_failing(capsys, 4, "owner", "nightly", "--mine", "--timeout", "1s")
     assert run_ok(capsys, "owner", "nightly") == "a\n"
 
 

@@ -24,7 +24,7 @@ P7. A deadline is extended or cancelled only by a member that has all earlier ch
     member that lacks these changes only adds one last item to an expired set or map, and the item
     may stay hidden until `MAX_HIDING_SECONDS` after the deadline. Only quotas get concurrent
     deadlines. Leases and quotas are read only by members that have all changes.
-P8. A recovery forces the lost members to leave, and the final erasure declares the disks of these
+P8. A recovery forces the lost members to leave, and the final checks declare the disks of these
     members gone.
 P9. With exact limiters, the first operation waits for the first window that has quotas (COORD-17).
 P10. Fewer than `horizon_events` deletes occur while a member is absent (DATA-21).

@@ -159,6 +159,8 @@ class Operator:
         if self._setup.uses_exact_limits:
             await self._clients.limits.exhaust()
         if self._setup.is_small:
+            # A lost disk that the erasure did not wait for would still keep the latest tombstones.
+            await self.recovery.declare_disks_gone()
             await self.recovery.wait_until_freed()
         await self._clients.check_all(self._random.choice(self._fleet.running))
 

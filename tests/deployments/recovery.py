@@ -66,7 +66,7 @@ class Recovery:
             return sorted({name for each in running for name in _listed(each, "failed") & lost})
 
         for name in list_failed():
-            running[-1].node.force_leave(name)
+            running[-1].node.force_leave(name, lose_shards=True)
         await self._wait_until(lambda: not list_failed(), "force-leave takes effect everywhere")
         lost.clear()
 

@@ -356,7 +356,7 @@ async def test_watch_starts_with_a_snapshot_and_reports_each_kind_of_change() ->
     ):
         a.map("config")["theme"] = "dark"
         seen = []
-        async for change in a.watch("config"):
+        async for change in a.watch(prefix="config"):
             seen.append(change)
             if len(seen) == 1:
                 b.map("config")["size"] = [1, 2]
@@ -419,6 +419,10 @@ async def test_every_crdt_type_is_replicated_and_watched() -> None:
         received: dict[str, object] = {}
         while received != expected:
             change = await anext(watch)
+            if change.name == "all/carts":
+                assert isinstance(change, EntryPut)
+                received[change.name] = {change.key: change.value}
+                continue
             assert isinstance(change, CounterChanged | ValueChanged)
             assert isinstance(change, CounterChanged) is (change.name == "all/stock")
             received[change.name] = change.value

@@ -125,8 +125,13 @@ class Worker:
 
 
 def clean_up(application):
+    remove_runtime_directories(application)
     state = Path.home() / ".local/state/coterie" / directory_name(application)
-    for directory in (*group_directories(application), state):
+    shutil.rmtree(state, ignore_errors=True)
+
+
+def remove_runtime_directories(application):
+    for directory in group_directories(application):
         shutil.rmtree(directory, ignore_errors=True)
 
 

@@ -22,7 +22,7 @@ def create(node, name):
 
 
 async def watch_change(node, new):
-    with node.watch("watched") as changes:
+    with node.watch(prefix="watched") as changes:
         await changes.get(timeout=10)
         node.register("watched").set(new)
         await changes.get(timeout=10)

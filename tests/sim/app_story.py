@@ -31,7 +31,7 @@ async def clerk(node: Node) -> None:
 
 
 async def _count(node: Node) -> None:
-    async for change in node.watch("visits"):
+    async for change in node.watch(prefix="visits"):
         if isinstance(change, CounterChanged) and change.value % 10 == 0:
             node.map("tens")[node.name] = change.value
 

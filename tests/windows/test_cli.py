@@ -129,5 +129,5 @@ def test_help_names_nothing_of_unix(line, capsys):
 
 @pytest.mark.parametrize("line", ["host-agent shop", "members --application shop"])
 def test_unix_only_feature_fails_with_one_line(line, capsys):
-    assert main(line.split()) == 1
+    assert main(line.split()) == 4
     assert re.fullmatch(r"coterie: Windows does not support .*; try: .*\n", capsys.readouterr().err)

@@ -23,11 +23,11 @@ def _placement(peer: Peer, scale: Scale) -> Iterator[Size]:
     announcements can outlive them. A stopped member's shards are orphaned if no other member is
     known to have them.
     """
-    departures = peer.components.rebalancer._departures
+    lost_replicas = peer.components.rebalancer._lost_replicas
     placement = peer.components.placement
     announcements = placement.announcements
-    yield "members with possibly lost shards", len(departures._possibly_lost), scale.members
-    yield "shard holders without a disk", len(departures._diskless), scale.members
+    yield "members with possibly lost shards", len(lost_replicas._possibly_lost), scale.members
+    yield "shard holders without a disk", len(lost_replicas._diskless), scale.members
     yield "members with shards", len(placement.statuses), scale.members
     yield "running members with shards", len(placement.running), scale.members
     yield "sites of members with shards", len(placement.sites), scale.members

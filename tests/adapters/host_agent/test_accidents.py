@@ -5,7 +5,7 @@ import pytest
 
 from coterie.adapters.host_agent import files
 from tests.adapters.host_agent.hosts import WorkerError, freeze, has_exited
-from tests.node.workers import clean_up
+from tests.node.workers import remove_runtime_directories
 from tests.waiting import until
 
 SHORTEN_TIMEOUT = """
@@ -68,7 +68,7 @@ def test_deleted_files_are_recreated_by_the_same_agent(host):
     for path in files.paths_of(host.application, files.SOCKET):
         path.unlink()
     assert second(f"user({key!r})") == "ann"
-    clean_up(host.application)
+    remove_runtime_directories(host.application)
     assert third(f"user({key!r})") == "ann"
     until(lambda: host.agents() == [agent])
     until(lambda: len(third("alive()")) == 2)

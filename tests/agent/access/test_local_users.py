@@ -3,10 +3,14 @@
 import os
 import subprocess
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
 
+from coterie.agent.client import Client
+from coterie.node import platform
+from tests.agent.http.calling import assert_problem, http_request
 from tests.agent.http.served import served
 from tests.marks import linux_only
 
@@ -26,3 +30,21 @@ async def test_another_user_gets_only_probes_by_default(any_local_user, path, st
         command = ["curl", "-s", "--noproxy", "*", "-w", "%{http_code}", f"http://{address}/{path}"]
         run = partial(subprocess.run, command, user=NOBODY, capture_output=True, timeout=30)
         assert (await trio.to_thread.run_sync(run)).stdout.endswith(status)
+
+
+@linux_only
+async def test_token_admits_the_own_user_where_the_kernel_names_nobody(monkeypatch, caplog):
+    monkeypatch.setattr(platform, "socket_owner", lambda *_: None)
+    async with served() as address:
+        agent = SimpleNamespace(http=address)
+        get = partial(
+            trio.to_thread.run_sync, http_request, agent, "GET", "/v1/sd/prometheus", None
+        )
+        problem = assert_problem(await get({}), 401)
+        token = trio.Path(problem["token_file"])
+        assert (await token.stat()).st_mode & 0o077 == 0
+        assert problem["token_file"] in caplog.text
+        assert (await get({"Authorization": "Bearer wrong"}))[0] == 401
+        assert (await get({"Authorization": f"Bearer {await token.read_text()}"}))[0] == 200
+        with Client(f"http://{address}") as client:
+            assert await trio.to_thread.run_sync(client.get, "v1", "status")

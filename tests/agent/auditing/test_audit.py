@@ -426,7 +426,7 @@ def test_show_and_export_print_records(path, capsys):
     shown = run_ok(capsys, "audit", "show", str(path), "--name", "carts", "--key", "ann")
     assert shown.count("\n") == 2
     assert "token ops  put map" in shown
-    assert "'x'" in run_failing(capsys, 1, "audit", "show", str(path), "--name", "x")
+    assert "'x'" in run_failing(capsys, 4, "audit", "show", str(path), "--name", "x")
     run_failing(capsys, 2, "audit", "show", str(path), "--key", "x")
     assert run_ok(capsys, "audit", "export", str(path)) == path.read_text()
     table = run_ok(capsys, "audit", "export", str(path), "--format", "csv").splitlines()
@@ -438,7 +438,7 @@ def test_verify_reports_corrupt_foreign_and_empty_files(path, capsys):
     gzipped = path.with_name("old.gz")
     gzipped.write_bytes(gzip.compress(b"x" * 1000)[:-12])
     assert f"cannot decompress '{gzipped}'" in run_failing(
-        capsys, 1, "audit", "verify", str(gzipped)
+        capsys, 4, "audit", "verify", str(gzipped)
     )
     path.write_text("name = 'web-1'\n")
     assert run("audit", "verify", str(path)) == 1

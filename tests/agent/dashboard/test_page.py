@@ -409,7 +409,7 @@ async def test_non_json_keys_and_values_are_shown_read_only(chromium, console_er
                 tab.wait_for_text("7", ".value-pane output")
                 tab.click(".value-pane button", "Add")
                 tab.wait_for_text("cannot edit values under a binary key", ".result")
-                for name, shown in ("outer", '{"float":"inf"}'), ("numbers", "1"):
+                for name, shown in ("outer", '{"float":"inf","$coterie":true}'), ("numbers", "1"):
                     tab.click(".names button", name)
                     tab.wait_for_text(shown, ".value-pane ul")
                     assert "Delete" not in tab.text(".value-pane ul")

@@ -214,7 +214,8 @@ async def test_member_with_wrong_secret_is_reported_with_datagram_count():
     log.addHandler(doctor.RECENT_EVENTS)
     try:
         async with Node(config("one", secret="a" * 64)) as one:
-            async with Node(config("two", secret="b" * 64, join=[str(one.address)])) as two:
+            settings = config("two", secret="b" * 64, join=[str(one.address)], ready_timeout=0)
+            async with Node(settings) as two:
                 warning = format_warning(OperatorWarning("cannot decrypt", two.address, "")).text
                 await eventually(
                     lambda: any(
@@ -406,7 +407,7 @@ async def test_rights_without_a_holder_are_reported_until_they_are_recovered():
         stock._write(stock._prefix + b"exited", (7, 0, ()))
         (finding,) = await findings_of(node, "data.rights")
         assert finding.endswith("7 of 'stock'")
-        node.force_leave("unused")
+        node.force_leave("unused", take_rights=True)
         assert await findings_of(node, "data.rights") == []
         assert stock.rights == 17
 

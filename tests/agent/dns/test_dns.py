@@ -493,3 +493,13 @@ async def test_unusual_option_does_not_break_a_name_for_other_clients():
         plain = dns.message.make_query("web.service.consul", "A", payload=1232)
         reply = dns.message.from_wire(responder.respond_udp(plain.to_wire()))
         assert [str(record) for records in reply.answer for record in records] == ["127.0.0.1"]
+
+
+async def test_cname_is_followed_within_the_zone():
+    async with discovery_agent() as agent:
+        register(agent, count=1)
+        for name, target in (("shop", "web"), ("loop", "loop")):
+            agent.node.services.register(name, port=80, address=f"{target}.service.consul")
+        found = await record_strings(agent, "shop.service.consul")
+        assert found == ["127.0.0.1", "web.service.consul."]
+        assert await record_strings(agent, "loop.service.consul") == ["loop.service.consul."]

@@ -49,7 +49,12 @@ def test_unknown_path_returns_404(agent: Agent, target: str) -> None:
 def test_unknown_path_names_the_list_of_routes(agent: Agent, line: str) -> None:
     detail = f"{line}: no such path; try: see /openapi.json for the routes"
     problem = assert_problem(http_request(agent, *line.split()), 404)
-    assert problem == {"title": "Not Found", "status": 404, "detail": detail}
+    assert problem == {
+        "title": "Not Found",
+        "status": 404,
+        "detail": detail,
+        "path": line.split()[1],
+    }
 
 
 def test_unsupported_method_returns_405(agent: Agent) -> None:

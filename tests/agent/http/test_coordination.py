@@ -81,7 +81,7 @@ def test_presence_entry_lasts_until_request_closes_or_entry_is_removed(agents, t
         until(lambda: list(lobby) == ["ann"])
         lobby.add(("a", 1), b"\0")
         until(lambda: len(entries(one, topic)) == 2)
-        row = {"entry": ["a", 1], "member": "three", "data": {"base64": "AA=="}}
+        row = {"entry": ["a", 1], "member": "three", "data": {"base64": "AA==", "$coterie": True}}
         assert row in entries(one, topic)
 
 

@@ -243,7 +243,7 @@ def test_keyring_change_keeps_propagating_after_timeout(
         )
     finally:
         os.kill(c.pid, signal.SIGCONT)
-    assert code == 1
+    assert code == 4
     assert stderr.endswith(
         "not acknowledged by: c; the change is not rolled back and continues to propagate"
     )
@@ -267,7 +267,7 @@ def test_expelled_agent_cannot_rejoin(agents: list[Agent], run: Run, tmp_path: P
         ("expel", "b", "--secret-file", str(secret_file)),
     ):
         code, _, stderr = run(*arguments)
-        assert code == 1
+        assert code == 4
         assert stderr.endswith("; try: run coterie keygen > new-secret, and use that file")
     (key,) = keys(b)
     assert key["members"] == ["a", "b"]

@@ -270,7 +270,7 @@ async def test_client_and_cli_send_token(tokens, tmp_path):
             done = command(
                 "restore", backup, COTERIE_AGENT=address, COTERIE_TOKEN=secrets["reader"]
             )
-            assert (done.returncode, "has scope read" in done.stderr) == (1, True)
+            assert (done.returncode, "has scope read" in done.stderr) == (4, True)
             done = command("members", "--agent", address, "--token-file", file)
             assert done.returncode == 2
             assert "must contain exactly one token" in done.stderr

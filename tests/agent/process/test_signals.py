@@ -364,5 +364,5 @@ def test_waiting_clients_get_error_response_when_disk_fails(start: Start, tmp_pa
         problems = [*filter(None, pool.map(write, range(4)))]
     assert {problem.status for problem in problems} == {503}
     assert any("the state cannot be saved" in str(problem) for problem in problems)
-    assert agent.wait(20) == 1
+    assert agent.wait(20) == 4
     assert "Traceback" not in log.read_text()

@@ -69,7 +69,7 @@ def test_each_recipe_recovers_from_its_accident(application, capsys, monkeypatch
         coterie(f"--agent {lost.http} map put prices rice 4")
         # The refusal depends on whether the agent has noticed the failure.
         until(lambda: count_present(lost) == 1)
-        assert run("--agent", lost.http, "backup", "nightly.backup") == 1
+        assert run("--agent", lost.http, "backup", "nightly.backup") == 4
         assert "in a minority (1 of 2 members)" in capsys.readouterr().err
         assert run("--agent", lost.http, "backup", "nightly.backup", "--allow-unready") == 0
         lost.kill()

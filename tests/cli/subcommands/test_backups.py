@@ -55,21 +55,21 @@ def test_closing_stdout_early_is_an_error(agent, subcommand):
     ) as process:
         process.stdout.close()
         assert b"is incomplete: stdout was closed early" in process.stderr.read()
-        assert process.wait(20) == 1
+        assert process.wait(20) == 4
 
 
 def test_backup_and_restore_errors_are_one_line(agent, capsys, tmp_path):
     wrong = tmp_path / "wrong"
     wrong.write_text("some text")
-    assert "it has no backup header" in run_failing(capsys, 1, "restore", str(wrong))
+    assert "it has no backup header" in run_failing(capsys, 4, "restore", str(wrong))
     for words in ["restore", tmp_path / "absent"], ["backup", tmp_path / "absent" / "file"]:
         done = subprocess.run([*COTERIE, *words], capture_output=True, text=True, check=False)
         message = f"operating system error on {words[1]} (No such file or directory)"
         assert (done.returncode, done.stdout, done.stderr) == (1, "", f"coterie: {message}\n")
-    assert "is not a regular file" in run_failing(capsys, 1, "backup", str(tmp_path))
+    assert "is not a regular file" in run_failing(capsys, 4, "backup", str(tmp_path))
     unreachable = ["--agent", UNUSED_ADDRESS]
     assert "cannot reach" in run_failing(capsys, 3, "backup", str(tmp_path / "new"), *unreachable)
-    assert "no backup header" in run_failing(capsys, 1, "restore", "/dev/zero", *unreachable)
+    assert "no backup header" in run_failing(capsys, 4, "restore", "/dev/zero", *unreachable)
     wrong.write_text("coterie backup 1\n")
     assert "cannot reach" in run_failing(capsys, 3, "restore", str(wrong), *unreachable)
     assert [path.name for path in tmp_path.iterdir()] == ["wrong"]

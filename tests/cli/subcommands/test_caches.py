@@ -92,7 +92,7 @@ def test_largest_keys_are_sorted_and_escaped(site, capsys):
 
 @pytest.mark.parametrize("names", [[], [PAGES]])
 def test_read_only_port_lists_no_keys(site, capsys, names):
-    assert "hides sessions" in run_failing(capsys, 1, *site[1], "caches", *names, "--largest", "1")
+    assert "hides sessions" in run_failing(capsys, 4, *site[1], "caches", *names, "--largest", "1")
 
 
 @pytest.mark.parametrize("count", ["0", "1001", "many"])

@@ -130,15 +130,15 @@ def test_unsupported_values_exit_with_2(agent: Agent, capsys: Output) -> None:
     assert run_ok(capsys, "counter", "get", "huge") == "0\n"
 
 
-def test_type_mismatch_exits_with_1(agent: Agent, capsys: Output) -> None:
+def test_type_mismatch_exits_with_4(agent: Agent, capsys: Output) -> None:
     run_ok(capsys, "set", "add", "typed", "x")
-    run_failing(capsys, 1, "counter", "get", "typed")
+    run_failing(capsys, 4, "counter", "get", "typed")
 
 
-def test_ack_timeout_exits_with_1_but_keeps_write(diskless: Agent, capsys: Output) -> None:
+def test_ack_timeout_exits_with_4_but_keeps_write(diskless: Agent, capsys: Output) -> None:
     run_ok(capsys, "counter", "increment", "acked", "--acks", "1")
     line = run_failing(
-        capsys, 1, "counter", "increment", "acked", "--acks", "2", "--timeout", "50ms"
+        capsys, 4, "counter", "increment", "acked", "--acks", "2", "--timeout", "50ms"
     )
     assert "1 of 2" in line
     assert run_ok(capsys, "counter", "get", "acked") == "2\n"
@@ -209,7 +209,7 @@ def test_default_stands_only_for_an_absent_value(agent, capsys, path):
 
 def test_default_hides_no_error(agent, capsys):
     run_ok(capsys, "counter", "increment", "not a register")
-    run_failing(capsys, 1, "register", "get", "not a register", "--default", "7")
+    run_failing(capsys, 4, "register", "get", "not a register", "--default", "7")
 
 
 def test_export_with_a_ttl_is_marked_and_refused(agent, capsys, tmp_path):
@@ -220,8 +220,9 @@ def test_export_with_a_ttl_is_marked_and_refused(agent, capsys, tmp_path):
     assert "restore --only" in run_failing(capsys, 2, "map", "update", "new", "--file", str(file))
 
 
-def test_output_form_of_bytes_is_not_written(agent, capsys):
-    assert "output form" in run_failing(capsys, 2, "register", "set", "logo", '{"base64": "AA=="}')
+def test_own_field_base64_stays_a_field(agent, capsys):
+    run_ok(capsys, "register", "set", "logo", '{"base64": "AA=="}')
+    assert json.loads(run_ok(capsys, "register", "get", "logo")) == {"base64": "AA=="}
 
 
 def test_set_in_an_ormap_keeps_equal_elements_apart(agent, capsys):
@@ -246,7 +247,7 @@ def test_restore_that_falls_short_fails_unless_it_reports(agent, capsys, tmp_pat
     run_ok(capsys, "register", "set", "cli-price", "0")
     names = "--only", "cli-saved", "--only", "cli-price"
     restore = "restore", str(tmp_path / "backup"), "--rollback", *names
-    assert "nothing was changed" in run_failing(capsys, 1, *restore)
+    assert "nothing was changed" in run_failing(capsys, 4, *restore)
     assert run_ok(capsys, "register", "get", "cli-price") == "0\n"
     assert run(*restore, "--report") == 0
     assert "the value is 6 instead of 7" in capsys.readouterr().err

@@ -242,7 +242,7 @@ def test_debug_bundle_is_written_without_agent(tmp_path: Path, capsys: Output) -
     assert f"{path} has only local diagnostics" in capsys.readouterr().err
     with tarfile.open(path) as archive:
         assert len(archive.getnames()) == 2
-    assert "it is not a regular file" in run_failing(capsys, 1, "debug", str(tmp_path))
+    assert "it is not a regular file" in run_failing(capsys, 4, "debug", str(tmp_path))
 
 
 def test_top_prints_one_sample_when_piped(agent: Agent, capsys: Output) -> None:

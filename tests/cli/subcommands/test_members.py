@@ -116,7 +116,7 @@ def test_doctor_lists_an_absent_directory_until_it_is_declared_gone(capsys: Outp
         command = f"`coterie force-leave b --disk-gone --agent {a.http}`"
         assert command in run_text(capsys, a, "doctor")[1]
         assert run_text(capsys, a, "force-leave", "a", "b", "--disk-gone") == (
-            1,
+            4,
             "b marked as left; its data directory is declared gone\n",
         )
         assert run_json(capsys, a, "doctor")[1]["measured"]["absent_directories"] == []
@@ -190,7 +190,7 @@ def test_all_failed_skips_members_that_are_not_failed_at_their_turn(
     monkeypatch.setattr(members, "read", read)
     monkeypatch.setattr(members, "write", write)
     arguments = ["force-leave", "--all-failed", "--agent", "unix:unused"]
-    assert main(arguments) == 1
+    assert main(arguments) == 4
     out, err = capsys.readouterr()
     assert forced == ["recovered", "removed", "refused", "gone"]
     assert out.count("skipped") == 3
@@ -263,7 +263,7 @@ def test_killed_member_is_explained_by_why_and_removed_by_force_leave(
     assert run_json(capsys, a, "force-leave", "c") == (0, {"name": "c"})
     until(lambda: states(cluster) == {"a": "alive", "b": "alive", "c": "left"})
     # A second force-leave fails, because the member has already left.
-    assert main(["force-leave", "c", "--agent", a.http]) == 1
+    assert main(["force-leave", "c", "--agent", a.http]) == 4
 
 
 @pytest.mark.long

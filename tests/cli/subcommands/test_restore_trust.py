@@ -77,7 +77,7 @@ def test_incomplete_restore_names_the_flags_that_complete_it(
         attach(node)
         assert run(*command, "--dry-run") == 0
         assert "repeat the restore with --trust\n" in capsys.readouterr().out
-        assert run(*command) == 1
+        assert run(*command) == 4
         summary, error = capsys.readouterr().err.splitlines()
         assert summary == (
             "the backup holds 4 entries: 1 added, 0 changed, 0 kept, 0 removed, 3 skipped"
@@ -99,7 +99,7 @@ def test_trust_is_refused_at_other_addresses_of_an_application(
     with BlockingNode(Config.local(application)) as node:
         attach(node, http=address, http_tokens=tmp_path / "tokens")
         options = ["--agent", address, "--token-file", str(tmp_path / "token")]
-        error = run_failing(capsys, 1, "restore", foreign_backup, "--trust", *options)
+        error = run_failing(capsys, 4, "restore", foreign_backup, "--trust", *options)
         assert "only the private socket of an application accepts --trust" in error
         assert node.names() == {}
 
@@ -110,7 +110,7 @@ def test_trust_is_refused_on_the_socket_of_an_agent(application, capsys, foreign
     with subprocess.Popen([*command, "--http", address, "--data-dir", ":memory:"]) as agent:
         try:
             until(lambda: run("info", "--agent", address) == 0)
-            error = run_failing(capsys, 1, "restore", foreign_backup, "--trust", "--agent", address)
+            error = run_failing(capsys, 4, "restore", foreign_backup, "--trust", "--agent", address)
             assert "only the private socket of an application accepts --trust" in error
         finally:
             agent.terminate()

@@ -83,10 +83,9 @@ def test_refused_bulk_write_changes_nothing(embedded, kind, last, ttl):
 
 
 @pytest.mark.parametrize("value", [b"x", [float("inf")], {"a": {b"key": 1}}])
-def test_storing_an_output_form_is_refused(node, capsys, value):
-    node.register("edited").set(value)
-    assert run("register", "set", "edited", run_ok(capsys, "register", "get", "edited")) == 2
-    assert "output form" in capsys.readouterr().err
+def test_output_of_get_can_be_stored_again(node, capsys, value):
+    node.register("original").set(value)
+    run_ok(capsys, "register", "set", "edited", run_ok(capsys, "register", "get", "original"))
     assert node.register("edited").value == value
 
 
@@ -164,7 +163,7 @@ def test_lack_of_memory_is_reported_in_one_line(capsys, monkeypatch):
         raise MemoryError
 
     monkeypatch.setattr(values.JsonFile, "_read", read)
-    assert "out of memory" in run_failing(capsys, 1, "map", "update", "large", "--file", "-")
+    assert "out of memory" in run_failing(capsys, 4, "map", "update", "large", "--file", "-")
 
 
 @pytest.mark.parametrize(

@@ -275,3 +275,9 @@ assert pack_small([1, Interrupted([2])]) == pack([1, [2]])
 """
     environment = {**os.environ, "MSGPACK_PUREPYTHON": pure_python}
     subprocess.run([sys.executable, "-P", "-c", program], env=environment, check=True)
+
+
+def test_keys_count_toward_the_size_before_a_value_is_copied():
+    shared = {"k" * 2**20: None}
+    with pytest.raises(ValueError, match="must not be larger"):
+        normalise([shared] * 100_000)

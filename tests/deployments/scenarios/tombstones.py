@@ -106,7 +106,7 @@ class LatePuts(Scenario):
         others = [each for each in self._shuffled_members() if each is not absent]
         await trio.sleep(self._random.choice([8, 12]))
         if variant == "force-leave":
-            others[0].node.force_leave(absent.name)
+            others[0].node.force_leave(absent.name, lose_shards=True)
         elif variant == "restart of the others":
             await self._restart(others, 0.1, kill=self._random.random() < 0.5)
         elif variant == "replacement of the others":

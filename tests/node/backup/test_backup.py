@@ -195,7 +195,7 @@ async def test_bounded_counter_rights_are_recoverable_in_a_new_cluster(tmp_path,
             await a.restore(path, take_rights=True)
         else:
             # No member is named "old", and no member has taken over its rights.
-            a.force_leave("old")
+            a.force_leave("old", take_rights=True)
         await eventually(lambda: a.bounded("stock").rights == 7)
         assert b.bounded("stock").rights == 2
         a.bounded("stock").decrement(7)

@@ -11,7 +11,7 @@ from coterie import AsyncioNode, Node
 from coterie.agent import attach
 from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.applications import find_socket
-from coterie.node import NodeClosed, NodeError
+from coterie.node import NodeClosed, NodeError, internal_api
 from coterie.node.concurrency import initial_data
 from tests.node.sharded_cluster import member
 from tests.node.stalled_start import join_source, limit_wait, stalled_downloads
@@ -55,7 +55,7 @@ def test_setdefault_raises_when_the_time_for_the_start_is_over(starting, monkeyp
     limit_wait(monkeypatch, 0.5)
     with pytest.raises(NodeError, match=STARTING):
         starting.map("settings", **options).setdefault("signups", "open")
-    assert "signups" not in starting.map("settings")
+    assert not internal_api.read_partial(starting, lambda: "signups" in starting.map("settings"))
 
 
 def test_setdefault_waits_for_the_stored_value(starting, stall, monkeypatch):
@@ -80,7 +80,7 @@ def test_setdefault_does_not_wait_in_a_batch(starting):
 
     with pytest.raises(NodeError, match=STARTING):
         write()
-    assert not starting.map("settings")
+    assert not internal_api.read_partial(starting, lambda: len(starting.map("settings")))
 
 
 @pytest.mark.usefixtures("never_waits")

@@ -60,8 +60,8 @@ def little_locked_work(node):
     ("read", "expected"),
     [
         (lambda node: node.names("k"), dict.fromkeys(DATA, "counter")),
-        (lambda node: next(node.watch("k")).values, DATA),
-        (lambda node: next(node.watch("map", type=int)).values, {"map": DATA}),
+        (lambda node: next(node.watch(prefix="k")).values, DATA),
+        (lambda node: next(node.watch(prefix="map", type=int)).values, {"map": DATA}),
         (lambda node: node.map("map").value, DATA),
         (lambda node: node.map("map") == DATA, True),
         (lambda node: node.set("set").value, set(DATA)),
@@ -148,7 +148,7 @@ async def test_agent_listing_hides_an_expired_name_in_slices(read):
 
 
 def test_change_of_a_large_ormap_is_decoded_without_the_lock(node):
-    with node.watch("ormap") as watch:
+    with node.watch(prefix="ormap") as watch:
         next(watch)
         for number in range(2):
             node.ormap("ormap").register("last").set(number)

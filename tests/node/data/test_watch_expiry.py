@@ -46,7 +46,7 @@ async def watch_expiring_cart(cluster):
     cluster["n0"].map("cart")["k"] = 1
     cluster["n0"].expire("cart", 2)
     await trio.sleep(1)
-    watch = cluster["n1"].watch("cart")
+    watch = cluster["n1"].watch(prefix="cart")
     assert await anext(watch) == Snapshot({"cart": {"k": 1}})
     return watch
 
@@ -72,7 +72,7 @@ async def test_resumed_watch_reports_a_name_that_an_extension_has_revealed():
         position = watch.position
         cluster.heal()
         assert await anext(watch) == EntryPut("cart", "k", 1)
-        assert cluster["n1"].watch("cart", since=position).poll() == EntryPut("cart", "k", 1)
+        assert cluster["n1"].watch(prefix="cart", since=position).poll() == EntryPut("cart", "k", 1)
 
 
 @pytest.mark.parametrize("seconds", [1.1, 120], ids=["hidden", "removed"])
@@ -82,10 +82,10 @@ async def test_expired_name_causes_a_snapshot_only_for_its_watchers(seconds):
         cart = await watch_expiring_cart(cluster)
         other = cluster["n1"].watch("car", exact=True)
         other.poll()
-        assert cluster["n1"].watch("cart", since=cart.position).poll() is NO_ITEM
+        assert cluster["n1"].watch(prefix="cart", since=cart.position).poll() is NO_ITEM
         await trio.sleep(seconds)
         for node in (cluster["n0"], cluster["n1"]):
-            assert node.watch("cart", since=cart.position).poll() == Snapshot({})
+            assert node.watch(prefix="cart", since=cart.position).poll() == Snapshot({})
             assert node.watch("car", exact=True, since=other.position).poll() is NO_ITEM
 
 

@@ -3,10 +3,9 @@
 import asyncio
 import cProfile
 import inspect
-import pickle
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum
 from random import Random
@@ -17,6 +16,7 @@ import trio
 
 from coterie import AsyncioNode, BlockingNode, Config, Node
 from coterie.crdt import CrdtError, HybridClock, LWWMap, ORMap, Store
+from coterie.crdt.store import read_copy
 from coterie.node import CounterChanged, EntryPut, NodeClosed, Snapshot, ValueChanged
 from coterie.node.data.subscriptions import NO_ITEM
 from coterie.node.data.watches import IncrementalWatch, Watcher, Watchers
@@ -65,7 +65,7 @@ def test_exact_watch_ignores_longer_names(run_on_node):
             with pytest.raises(TimeoutError):
                 await get(each, timedelta(milliseconds=1))
         assert await get(node.watch("t1", exact=True)) == Snapshot({"t1": 1})
-        assert await get(node.watch("t1")) == Snapshot({"t1": 1, "t10": 2})
+        assert await get(node.watch(prefix="t1")) == Snapshot({"t1": 1, "t10": 2})
         assert repr(watch).endswith(" of the name 't1', open>")
         with pytest.raises(TypeError, match="must be a str"):
             node.watch(node.map("flags"))
@@ -160,9 +160,8 @@ def test_write_cost_is_independent_of_the_watchers_of_other_names():
 def test_ormap_event_cost_is_independent_of_the_size_of_the_map():
     def cost(size):
         store, [watcher] = watched_store("m")
-        counter = fill(store.open("m", ORMap).map("nested"), size).counter("c0")
-        assert len(watcher.poll().value["nested"]) == size
-        assert watcher.poll() is NO_ITEM
+        counter = fill(store.open("m", ORMap), size).counter("c0")
+        assert len(list(iter(watcher.poll, NO_ITEM))) == size
         return count_calls(lambda: [(counter.increment(), watcher.poll()) for _ in range(20)])
 
     assert cost(500) <= 1.1 * cost(50)
@@ -186,34 +185,31 @@ def change_randomly(ormap, random):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_ormap_events_keep_the_value_from_when_they_were_read(seed):
+def test_ormap_events_add_up_to_its_value(seed):
     random, now = Random(seed), [10**18]
-    store, watchers = watched_store("m", "", clock=HybridClock(lambda: now[0]))
+    store, [watcher] = watched_store("m", clock=HybridClock(lambda: now[0]))
     other = Store("b", HybridClock(lambda: now[0]))
     ormap = fill(store.open("m", ORMap), 20)
-    history = []
+    mirror = {}
     for step in range(400):
-        now[0] += 10**8
         with suppress(CrdtError, KeyError):
             change_randomly(random.choice([ormap, other.open("m", ORMap)]), random)
         if step % 20 == 0:
             store.join(other.fragment_of(other.missing_updates(store.context).keys))
-        if random.random() < 0.3 and (event := random.choice(watchers).poll()) is not NO_ITEM:
-            history.append((event, ormap.value))
-    assert len(history) > 20
-    for event, value in history:
-        assert pickle.loads(pickle.dumps(event)) == ValueChanged("m", value)
-        assert asdict(event) == {"name": "m", "value": value}
-        assert list(event.value) == list(value)
-        # Events share no mutable state.
-        for inner in event.value.values():
-            if isinstance(inner, dict | list):
-                inner.clear()
+        if random.random() < 0.3:
+            for event in iter(watcher.poll, NO_ITEM):
+                if isinstance(event, EntryPut):
+                    mirror[event.key] = event.value
+                else:
+                    mirror.pop(event.key, None)
+            assert mirror == ormap.value
+    assert len(mirror) > 20
 
 
-async def test_agent_stream_coalesces_the_changes_to_a_large_ormap(autojump_clock):
+async def test_agent_stream_coalesces_the_changes_to_a_large_entry(autojump_clock, monkeypatch):
+    monkeypatch.setattr(read_copy, "MAX_DIRECT_READ_LEAVES", 100)
     store, [watcher] = watched_store("m")
-    counter = fill(store.open("m", ORMap), 1000).counter("c0")
+    counter = fill(store.open("m", ORMap).map("nested"), 1000).counter("c0")
 
     async def write():
         for _ in range(99):
@@ -224,7 +220,7 @@ async def test_agent_stream_coalesces_the_changes_to_a_large_ormap(autojump_cloc
     async with trio.open_nursery() as nursery:
         nursery.start_soon(write)
         while 100 not in counts:
-            counts.append((await anext(stream)).value["c0"])
+            counts.append((await anext(stream)).finish().value["c0"])
     assert len(counts) < 10
 
 
@@ -233,7 +229,7 @@ async def test_watch_ends_on_the_new_value_when_a_name_changes_its_type():
     async with SimulatedCluster(2) as cluster:
         cluster["n0"].register("visits").set(5)
         await cluster.converged(timeout=30)
-        with cluster["n1"].watch("visits") as watch:
+        with cluster["n1"].watch(prefix="visits") as watch:
             assert watch.poll() == Snapshot({"visits": 5})
             cluster["n0"].drop("visits")
             cluster["n0"].counter("visits").increment(7)

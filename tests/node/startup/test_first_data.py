@@ -65,7 +65,7 @@ async def test_writes_succeed_and_a_watch_waits_for_the_data(cut_off):
     cut_off.bounded("b").increment(2)
     await cut_off.spend("b")
     points = cut_off.map("points")
-    watch = cut_off.watch("points")
+    watch = cut_off.watch(prefix="points")
     with trio.move_on_after(0.1) as scope:
         await anext(watch)
     assert scope.cancelled_caught

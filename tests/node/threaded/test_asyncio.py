@@ -34,7 +34,7 @@ def test_data_watches_and_messages_work_under_asyncio():
     async def main():
         async with AsyncioNode(config("a")) as a, AsyncioNode(config("b", a)) as b:
             await a.sync(acks=2, timeout=20)
-            watch = b.watch("visits")
+            watch = b.watch(prefix="visits")
             assert await anext(watch) == Snapshot({})
             a.counter("visits").increment()
             assert await anext(watch) == CounterChanged("visits", 1)

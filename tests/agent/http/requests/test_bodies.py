@@ -67,8 +67,8 @@ def test_integral_float_is_accepted_as_integer(agent: Agent) -> None:
 
 def test_bytes_and_non_finite_floats_are_encoded_as_json() -> None:
     assert to_json_value({"a": (b"\x00", math.inf), b"\xff": math.nan}) == {
-        "a": [{"base64": "AA=="}, {"float": "inf"}],
-        "base64:/w==": {"float": "nan"},
+        "a": [{"base64": "AA==", "$coterie": True}, {"float": "inf", "$coterie": True}],
+        "base64:/w==": {"float": "nan", "$coterie": True},
     }
     assert to_json_key("text") == "text"
 

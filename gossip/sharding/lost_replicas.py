@@ -17,7 +17,7 @@ from .placement import Placement, union
 from .shard_numbers import all_shards, has_shard
 
 
-class Departures:
+class LostReplicas:
     """Tracks the shards that have had no running replica since a diskless member stopped.
 
     Args:
