@@ -130,6 +130,10 @@ class StoreRecorder:
         if stamp and any(old[STAMP] == stamp for old in self._replaced.get(key, ())):
             # The node has only corrected an expiry time.
             return None
+        remaining = store.entries.get(key, ())
+        if payload is REMOVED and remaining and remaining[0] in self._replaced.get(key, ()):
+            # The node has only removed writes that had lost against the one that remains.
+            return None
         write = self._history.new_write(
             self._process.name, place, DELETED, stamp, dot, self._seen, key
         )

@@ -25,4 +25,4 @@ def test_keygen_fails_only_if_the_disk_fails(tmp_path, monkeypatch):
     flushes.fail(key, errno.EINVAL)
     assert keygen(key) == 0
     flushes.fail(key, errno.EIO)
-    assert keygen(key) == 1
+    assert keygen(key) == 4

@@ -111,7 +111,7 @@ async def test_sync_timeout_reports_the_counts_and_keeps_the_write(
 
 @pytest.mark.slow
 async def test_node_that_has_not_joined_is_not_a_majority() -> None:
-    async with Node(config("alone", join=["127.0.0.1:9"])) as node:
+    async with Node(config("alone", join=["127.0.0.1:9"], ready_timeout=0)) as node:
         node.counter("visits").increment()
         assert not node.converged()
         for acks in ("majority", "all"):
@@ -268,7 +268,8 @@ async def test_node_with_another_secret_cannot_join(
 ) -> None:
     one = three[0]
     before = one.digest()
-    outsider = config("stranger", secret="not yours", join=[str(node.address) for node in three])
+    join = [str(node.address) for node in three]
+    outsider = config("stranger", secret="not yours", join=join, ready_timeout=0)
     async with Node(outsider) as outside:
         outside.counter("visits").increment(1000)
         await eventually(lambda: one.statistics().dropped.get("unopened", 0) >= 3)

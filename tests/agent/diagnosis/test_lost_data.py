@@ -45,4 +45,4 @@ def test_loss_of_shards_is_reported_by_every_member_until_it_is_dismissed(capsys
         until(lambda: gauge(a) == gauge(b) == gauge(late) == 0)
         assert loss_findings(a, capsys) == []
         assert a.view().states["b's"] == "alive"
-        run_failing(capsys, 1, *arguments, "--agent", late.http)
+        run_failing(capsys, 4, *arguments, "--agent", late.http)

@@ -132,7 +132,7 @@ def test_secret_is_rotated_without_downtime(agents: list[Agent], run: Run, tmp_p
     ]
     code, _, stderr = run("keys", "remove", old["id"])
     assert (code, stderr.partition(";")[0]) == (
-        1,
+        4,
         "coterie: these members have it in their settings: a, c",
     )
     shutil.copy(new, c.directory / "secret")
@@ -258,7 +258,7 @@ def test_expelled_agent_cannot_rejoin(agents: list[Agent], run: Run, tmp_path: P
     expel = "expel", "c", "--secret-file", new
     code, _, stderr = run(*expel)
     assert (code, stderr.partition(";")[0]) == (
-        1,
+        4,
         "coterie: these members are on the same host: a, b",
     )
     assert run(*expel, "--force") == (0, "", "")

@@ -84,6 +84,7 @@ def test_wait_timeout_names_the_members_that_were_not_compared(capsys, monkeypat
 @pytest.mark.parametrize("expected", [1, 2])
 def test_backup_is_refused_only_in_a_minority(capsys, tmp_path, expected):
     with agents_with_options("a", "--expected", str(expected)) as (agent,):
-        assert run("backup", str(tmp_path / "backup"), "--agent", agent.http) == expected - 1
+        status = run("backup", str(tmp_path / "backup"), "--agent", agent.http)
+        assert status == (4 if expected == 2 else 0)
         assert ("in a minority" in capsys.readouterr().err) == (expected == 2)
         assert (tmp_path / "backup").exists() == (expected == 1)

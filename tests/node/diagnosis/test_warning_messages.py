@@ -21,7 +21,8 @@ async def test_only_a_member_without_a_secret_is_told_about_the_generated_one(ha
 
     async with Node(Config(name="a", bind="127.0.0.1:0", secret=b"a" * 32)) as other:
         secret = b"b" * 32 if has_secret else None
-        config = Config(name="b", bind="127.0.0.1:0", join=[str(other.address)], secret=secret)
+        join = [str(other.address)]
+        config = Config(name="b", bind="127.0.0.1:0", join=join, secret=secret, ready_timeout=0)
         async with Node(config):
             await eventually(warnings)
     assert ("stop all members before you upgrade" in warnings()[0]) != has_secret

@@ -96,7 +96,7 @@ def test_lone_observer_without_writes_closes_without_waiting(application):
     config = Config.local(application, observer=True)
     # If the observer waited for a member to take its data, the test would time out.
     with BlockingNode(replace(config, handover=600)) as node:
-        assert node.counter("c").value == 0
+        assert len(node.members()) == 1
 
 
 def test_service_starts_beside_a_suspended_shell(application):

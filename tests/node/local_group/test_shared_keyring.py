@@ -20,7 +20,8 @@ def test_additional_worker_inherits_the_keyring(application):
         with BlockingNode(settings) as second:
             second.wait_ready(timeout=20)
             assert [(each.id, len(each.members)) for each in second.keys.list()] == [(new_id, 2)]
-        with BlockingNode(Config.local(application, secret=new_secret())) as stranger:
+        other = Config.local(application, secret=new_secret(), ready_timeout=0)
+        with BlockingNode(other) as stranger:
             assert stranger.keys.list()[0].id != new_id
     assert not [path for each in group_directories(application) for path in each.glob("keyring*")]
 
