@@ -17,7 +17,6 @@ from coterie.agent.http.requests import batch_size
 from coterie.crdt import ORMap
 from coterie.crdt.store import read_copy
 from coterie.node import Config, Node
-from coterie.node.data import ormap_mirror, watches
 from tests.agent.grpc.calling import SECONDS, Agent, fails
 from tests.agent.http.served import served
 
@@ -84,10 +83,8 @@ async def test_large_ormap_is_decoded_outside_the_event_loop(monkeypatch):
 
         return call
 
-    for module in (read_copy, ormap_mirror, watches):
-        monkeypatch.setattr(module, "MAX_DIRECT_READ_LEAVES", 20)
+    monkeypatch.setattr(read_copy, "MAX_DIRECT_READ_LEAVES", 20)
     monkeypatch.setattr(ORMap, "value", property(recorded(ORMap.value.fget)))
-    monkeypatch.setattr(ormap_mirror, "_apply", recorded(ormap_mirror._apply))
 
     def check(send, agent):
         send("ormaps/o", for_each_key(increment=1))
@@ -96,12 +93,13 @@ async def test_large_ormap_is_decoded_outside_the_event_loop(monkeypatch):
         assert from_message(agent.get("o").value) == expected
         events = (json.loads(line[5:]) for line in send("watch") if line.startswith(b"data:"))
         call = agent.data.Watch(v1.WatchRequest(), timeout=SECONDS)
-        changes = (event.changed for each in call for event in each.events if event.changed.name)
+        puts = (event.put for each in call for event in each.events if event.put.name)
         assert next(events)["values"] == {"o": expected}
-        assert from_message(next(changes).value) == expected
-        agent.write(name="o", path=["on"], flag=True)
-        assert next(events) == {"kind": "changed", "name": "o", "value": expected | {"on": True}}
-        assert from_message(next(changes).value) == expected | {"on": True}
+        assert from_message(next(puts).value) == expected["inner"]
+        agent.write(name="o", path=["inner", "on"], flag=True)
+        inner = expected["inner"] | {"on": True}
+        assert next(events) == {"kind": "put", "name": "o", "key": "inner", "value": inner}
+        assert from_message(next(puts).value) == inner
 
     await run(check)
     assert threads

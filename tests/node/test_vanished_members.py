@@ -6,9 +6,9 @@ import trio
 from coterie.gossip.replication import late_returns
 from coterie.node import CopiesUnreachable, internal_api
 from coterie.sim.app import SimulatedCluster
+from tests.node.long_absences import simulate, skip_days
 from tests.node.simulated import SEED_ADDRESS, simulated
 from tests.node.simulated_shards import fill
-from tests.node.test_offline_members import simulate, skip_days
 
 
 def vanish(cluster, name):

@@ -41,7 +41,7 @@ async def add_watchers(service, numbers):
     for number in numbers:
         name = f"tenant-{number}"
         readers = [
-            node.watch(name),
+            node.watch(prefix=name),
             node.watch(name, exact=True),
             node.broadcasts(name),
             node.presence(name).watch(),

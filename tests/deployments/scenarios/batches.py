@@ -125,7 +125,7 @@ class BatchStream(Scenario):
         """Check the sum after each merge."""
         node = reader.node
         with suppress(NodeClosed):
-            async for _ in node.watch(NAME):
+            async for _ in node.watch(NAME, exact=True):
                 if reader.node is None:
                     return
                 self._timeline.counts["checked reads"] += 1

@@ -17,7 +17,7 @@ from coterie.crdt.types import lwwmap, orset
 from coterie.gossip import Peer
 from coterie.gossip.expiry.deadlines import data_prefix
 from coterie.node import Node, internal_api
-from coterie.node.data import ormap_mirror, watches
+from coterie.node.data import watches
 from coterie.node.threaded import base
 from tests.calls import count_calls
 
@@ -26,7 +26,7 @@ DATA = {f"k{number:03}": number + 1 for number in range(600)}
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch):
-    for module in (read_copy, ormap_mirror, base):
+    for module in (read_copy, base):
         monkeypatch.setattr(module, "MAX_DIRECT_READ_LEAVES", 20)
     for module in (lwwmap, orset):
         monkeypatch.setattr(module, "MIN_PRECHECKED_WRITES", 20)
@@ -151,9 +151,10 @@ def test_change_of_a_large_ormap_is_decoded_without_the_lock(node):
     with node.watch(prefix="ormap") as watch:
         next(watch)
         for number in range(2):
-            node.ormap("ormap").register("last").set(number)
+            # The last write restores the value, which other tests read.
+            node.ormap("ormap").map("inner").register("k000").set(number)
             with little_locked_work(node):
-                assert next(watch).value == {"inner": DATA, "last": number}
+                assert next(watch).value == DATA | {"k000": number}
 
 
 def test_snapshot_omits_the_batches_that_are_written_while_it_is_decoded(node, monkeypatch):
