@@ -65,7 +65,7 @@ def test_backup_and_restore_errors_are_one_line(agent, capsys, tmp_path):
     for words in ["restore", tmp_path / "absent"], ["backup", tmp_path / "absent" / "file"]:
         done = subprocess.run([*COTERIE, *words], capture_output=True, text=True, check=False)
         message = f"operating system error on {words[1]} (No such file or directory)"
-        assert (done.returncode, done.stdout, done.stderr) == (1, "", f"coterie: {message}\n")
+        assert (done.returncode, done.stdout, done.stderr) == (4, "", f"coterie: {message}\n")
     assert "is not a regular file" in run_failing(capsys, 4, "backup", str(tmp_path))
     unreachable = ["--agent", UNUSED_ADDRESS]
     assert "cannot reach" in run_failing(capsys, 3, "backup", str(tmp_path / "new"), *unreachable)
