@@ -7,9 +7,10 @@ from dataclasses import replace
 import pytest
 import trio
 
+from coterie.agent import local_users
 from coterie.agent.client import Client
 from coterie.cli.demo.cluster import block
-from coterie.node import Config
+from coterie.node import Config, platform
 from coterie.node.node import Node
 from tests.agent.clusters import ready_agents
 from tests.agent.dashboard.browser import field_value, needs_browser, open_new
@@ -504,3 +505,21 @@ def test_every_data_type_can_be_edited(tab, agents, console_errors):
     wait_for_value({}, "ormaps", "user")
     tab.click(".value-pane h3 button", "user")
     tab.wait_for_text("ormap", ".value-pane h3")
+
+
+async def test_login_names_the_token_file_where_the_kernel_names_no_user(chromium, monkeypatch):
+    monkeypatch.setattr(platform, "socket_owner", lambda *_: None)
+    async with served() as address:
+        host, _, port = address.partition(":")
+        path = local_users.token_files((host, int(port)))[0]
+
+        def check():
+            tab = chromium.open(f"http://{address}")
+            tab.wait_for_text(f"Enter the token in {path}", ".login")
+            tab.click("#token")
+            tab.write(path.read_text())
+            tab.press("Enter", 13)
+            tab.wait_for_text("agent is the only member", "h1")
+            tab.close()
+
+        await trio.to_thread.run_sync(check)
