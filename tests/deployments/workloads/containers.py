@@ -182,34 +182,39 @@ class Batch(Container):
                 part.add(node, item)
 
 
+def _cache(node, name: str) -> ReplicatedCache:
+    """Open a cache as a backend would. Members recognize a cache by the prefix of its name."""
+    return ReplicatedCache(node, f"cachelib {name}")
+
+
 class FrameworkCache(Container):
     CHANGES = ("add", "add", "remove")
 
     def read(self, node):
-        cache = ReplicatedCache(node, self.name)
+        cache = _cache(node, self.name)
         return {*map(cache.get, cache.keys("*"))}
 
     def add(self, node, item):
-        cache = ReplicatedCache(node, self.name)
+        cache = _cache(node, self.name)
         (cache.put if item % 2 else cache.add)(str(item), item, 3000)
 
     def discard(self, node, item):
-        ReplicatedCache(node, self.name).delete(str(item))
+        _cache(node, self.name).delete(str(item))
 
 
 class CachedCounter(Container):
     CHANGES = ("add", "add", "touch")
 
     def read(self, node):
-        return _digits(ReplicatedCache(node, self.name).get("hits") or 0, 2)
+        return _digits(_cache(node, self.name).get("hits") or 0, 2)
 
     def add(self, node, item):
-        cache = ReplicatedCache(node, self.name)
+        cache = _cache(node, self.name)
         if not cache.begin("hits", 2**item, 3000):
             cache.increase("hits", 2**item)
 
     def touch(self, node, _):
-        ReplicatedCache(node, self.name).touch("hits", 3000)
+        _cache(node, self.name).touch("hits", 3000)
 
 
 def _call(_node, function):
