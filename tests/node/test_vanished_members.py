@@ -37,21 +37,23 @@ async def test_backup_is_refused_only_if_half_vanish_together(tmp_path, minutes)
 
 @pytest.mark.parametrize("others", [[], ["10.0.0.2:7847", "10.0.0.3:7847"]], ids=["office", "all"])
 @pytest.mark.parametrize("is_sharded", [False, True])
+@pytest.mark.parametrize("delay", [0, 60])
 @simulated
-async def test_terminals_that_are_cut_off_together_show_their_unsent_writes(others, is_sharded):
+async def test_terminals_that_are_cut_off_together_show_unsent_writes(others, is_sharded, delay):
     terminals = {name: {"join": [SEED_ADDRESS, *others]} for name in ("n1", "n2")}
     async with SimulatedCluster(3, per_node=terminals) as cluster:
         await fill(cluster, {"first": 0} if is_sharded else {})
         terminal = cluster["n1"]
         cluster.partition({"n0"})
-        await trio.sleep(60)
+        await trio.sleep(delay)
         if is_sharded:
             key = next(k for k in map(str, range(99)) if "n1" in terminal.sharded("m").holders(k))
             await terminal.sharded("m").put(key, 1)
         else:
             terminal.map("sales")["receipt"] = 1
-        await trio.sleep(30)
-        assert terminal.unsent_writes() > 0
+        for _ in range(300):
+            assert terminal.unsent_writes() > 0
+            await trio.sleep(0.1)
         cluster.heal()
         await cluster.until(lambda: not terminal.unsent_writes(), timeout=300)
 

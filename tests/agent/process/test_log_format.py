@@ -123,7 +123,7 @@ raise ValueError("two\\nlines")
 """
     command = [sys.executable, "-P", "-c", program]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 4
+    assert done.returncode == 1
     content = json.loads(done.stderr)
     assert content["event"] == "agent.crashed"
     assert content["exception"].endswith("ValueError: two\nlines")
