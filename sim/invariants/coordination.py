@@ -81,6 +81,7 @@ class CoordinationChecker:
         term = candidacy.term
         name = candidacy.name
         assert term is not None
+        assert candidacy.confirmation is not None
         self._report.checked(Rule.UNIQUE_TERMS, Rule.TERM_CONFIRMED)
         for earlier, claim, _ in self._terms_by_election.get(name, ()):
             if term == earlier:
@@ -90,10 +91,10 @@ class CoordinationChecker:
                 detail = f"{term} of {name!r} is older than {earlier}, which the leader had seen"
                 self._report(Rule.UNIQUE_TERMS, host.name, now, detail)
         replica = peer.store.replica
-        first = candidacy.proposal_dot.last(replica)
+        first = candidacy.confirmation.write.last(replica)
         writes = CausalContext([(replica, first, peer.store.context.last(replica))])
         self._terms_by_election.setdefault(name, []).append(
-            IssuedTerm(term, candidacy.proposal_dot, writes)
+            IssuedTerm(term, candidacy.confirmation.write, writes)
         )
         # Every process that the leader lists must have seen the term before the leader acts.
         listed = {replica_name(claim.extensions) for claim in peer.components.membership.others()}
@@ -102,7 +103,7 @@ class CoordinationChecker:
             if (
                 store
                 and store.replica in listed
-                and not store.context.covers(candidacy.proposal_dot)
+                and not store.context.covers(candidacy.confirmation.write)
             ):
                 detail = f"{other.name} has not seen {term} of {name!r}"
                 self._report(Rule.TERM_CONFIRMED, host.name, now, detail)

@@ -28,6 +28,11 @@ async def watch_change(node, new):
         await changes.get(timeout=10)
 
 
+async def do_job(node, new):
+    node.map("todo")[new] = None
+    (await node.work("todo").get(timeout=10)).done()
+
+
 async def lead(node, _):
     async with node.leadership("leader"):
         pass
@@ -112,6 +117,8 @@ OPERATIONS = {
     "sharded: read all": lambda node, _: read_sharded_map(node, "sharded"),
     "sharded: read an empty map": read_sharded_map,
     "shards": lambda node, _: node.shards(),
+    "work": do_job,
+    "pace": lambda node, new: node.pace(new, every=1),
     "leadership": lead,
     "leader": lambda node, _: node.leader("leader"),
     "owner": lambda node, new: node.owner(new),
