@@ -25,7 +25,6 @@ from coterie.bench.measure import Measurement, Progress, summarize
 from coterie.bench.peers import has_redis, redis_server
 
 WORKERS = 3
-SECRET = base64.b64encode(os.urandom(32)).decode()
 VALUE = "x" * 60
 JOBS_PER_PUT = 1000
 POLL_SECONDS = 0.05

@@ -38,6 +38,7 @@ from coterie.sim.environment.disk import Health, Snapshot, check_record_count
 from coterie.sim.environment.event_queue import SECOND, check_seconds, nanoseconds
 from coterie.sim.environment.host import DEFAULT_INBOX_CAPACITY, Host
 from coterie.sim.environment.trace import Kind
+from coterie.sim.environment.workers import PlanWorker
 from coterie.sim.errors import SimError
 from coterie.sim.invariants.coordination import HITS_PER_WINDOW, rate_limit_key
 from coterie.sim.sharded_client import ShardedClient
@@ -301,6 +302,23 @@ class Handle(NamedValues):
         )
         self._perform_effects(peer)
         return True
+
+    def _take_job(self, name: str) -> bool:
+        """Ask for a job of the map `name`, and return whether there was one."""
+        peer = self._unpaused_peer()
+        is_taken = self._worker(peer, name).take(self._clock)
+        self._perform_effects(peer)
+        return is_taken
+
+    def _finish_job(self, name: str) -> bool:
+        """Finish the oldest job that this process has taken, and return whether there was one."""
+        return self._worker(self._unpaused_peer(), name).finish(self._clock)
+
+    def _worker(self, peer: Peer, name: str) -> PlanWorker:
+        workers = self._host.workers
+        if name not in workers or workers[name].peer is not peer:
+            workers[name] = PlanWorker(peer, name)
+        return workers[name]
 
     def resign(self, name: str) -> bool:
         """Withdraw from the election `name`. Return False if this process is not a candidate."""

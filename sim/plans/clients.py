@@ -7,6 +7,7 @@ flag, set element or map key. Most steps name the cell that they change, but the
 * `trade` changes and drops several counters, and may change one of them repeatedly.
 * `visit` puts a session with a TTL.
 * `clear`, `drop`, `erase` and a `delete` in a nested map remove many cells.
+* `done` removes the job that the worker has taken, unless the job was put again.
 * `undelete` rewrites deleted entries from a backup, which shows only in the values after the step.
 """
 
@@ -85,6 +86,8 @@ class Client:
         cells = self._oracle.histories
         if action_name == "undelete":
             yield from cells
+        elif action_name == "done":
+            yield from (cell for cell in cells if cell.place == ValuePath("map", arguments["name"]))
         elif action_name == "clear":
             target = write_target(action_name, arguments)
             yield from (cell for cell in cells if cell.place == target)
@@ -109,6 +112,8 @@ class Client:
             yield from self._undeletions()
         elif action_name == "trade":
             yield from self._trades()
+        elif action_name == "done":
+            yield from (change for change in self._removals() if self._read(change.cell) is ABSENT)
         elif action_name == "visit":
             cell = Cell(ValuePath("map", SESSIONS), arguments["visitor"])
             ttl = nanoseconds(arguments["seconds"], "seconds")

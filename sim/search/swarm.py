@@ -49,6 +49,7 @@ from coterie.sim.search.fault_classes import (
     RARE_CLASSES,
     FaultContext,
 )
+from coterie.sim.search.job_workload import JOB_PROBABILITY, job_steps
 from coterie.sim.search.operations import chunked_writes, node_settings, operations, rare_operations
 from coterie.sim.search.sharded_workload import (
     ISOLATED_WRITER_PROBABILITY,
@@ -167,6 +168,10 @@ def generate_plan(seed: int) -> Plan:
         # After an expulsion only known keys are admitted, and a key needs a disk.
         if (enabled or story) and "expulsion" not in enabled:
             steps += mixed_members(stock, names)
+
+    jobs = stream_for("jobs")
+    if jobs.random() < JOB_PROBABILITY:
+        steps += job_steps(jobs, names, seconds)
 
     # Lower thresholds and unusual operations, which reach rarely used code.
     lowered = thresholds(stream_for("thresholds"), REPLICATION_THRESHOLDS)

@@ -1,0 +1,36 @@
+"""Generates a fleet's use of a queue: puts and deletes of a few keys, and workers that do them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+from typing import Any
+
+from coterie.sim.plans.distributions import log_uniform
+from coterie.sim.plans.plan import Step
+
+JOB_PROBABILITY = 0.15
+"""Probability that a plan has this workload."""
+
+QUEUE = "todo"
+
+
+def job_steps(random: Random, names: Sequence[str], seconds: float) -> list[Step]:
+    """Generate the application's calls."""
+    steps = []
+    rate = log_uniform(random, 2.0, 8.0)
+    at = 0.5
+    while (at := round(at + random.expovariate(rate), 3)) < seconds:
+        entry = {"key": f"job {random.randrange(12)}"}
+        is_batch = random.random() < 0.4
+        calls: list[tuple[str, dict[str, Any]]] = [
+            ("put", entry | {"value": random.randrange(100)}),
+            ("delete", entry),
+            ("take", {}),
+            ("done", {"batch": is_batch, "regret": is_batch and random.random() < 0.3}),
+        ]
+        action_name, arguments = random.choices(calls, weights=[3, 0.3, 5, 4])[0]
+        steps.append(
+            Step(at, action_name, {"node": random.choice(names), "name": QUEUE, **arguments})
+        )
+    return steps
