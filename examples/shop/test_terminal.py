@@ -15,17 +15,6 @@ from coterie.sim.plugin import SimulatedClusters
 NOON = datetime(2027, 1, 9, 12, tzinfo=UTC)
 
 
-async def skip_days(cluster: SimulatedCluster, days: int) -> None:
-    """Pause the nodes while the days pass, because every running day takes CPU time."""
-    names = cluster.running
-    for name in names:
-        cluster.pause(name)
-    await trio.sleep(days * 86400)
-    for name in names:
-        cluster.resume(name)
-    await trio.sleep(900)
-
-
 async def offline_for_weeks(cluster: SimulatedCluster) -> None:
     """Sell on both sides of a long outage, and check the merged result."""
     office, kiosk = Office(cluster["n0"]), Terminal(cluster["n1"])
@@ -55,7 +44,7 @@ async def offline_for_weeks(cluster: SimulatedCluster) -> None:
     await kiosk.sell("bread", NOON + timedelta(minutes=1))
     await trio.sleep(60)
     del office.prices["cheese"]
-    await skip_days(cluster, 21)
+    await cluster.fast_forward(timedelta(days=21))
 
     cluster.heal()
     await cluster.converged(timeout=600)
@@ -70,4 +59,4 @@ async def offline_for_weeks(cluster: SimulatedCluster) -> None:
 def test_a_terminal_sells_offline_and_loses_nothing(simulated_cluster: SimulatedClusters) -> None:
     """No bread is sold twice, every sale is in the log, and the recall holds."""
     terminals = {name: {"keep_rights": True} for name in ("n1", "n2")}
-    simulated_cluster(offline_for_weeks, limit=timedelta(days=22), per_node=terminals)
+    simulated_cluster(offline_for_weeks, per_node=terminals)

@@ -40,6 +40,11 @@ CATCH_UP_POLL_SECONDS = 0.25
 EXCLUSIVE_KINDS = ("loss", "clock", "lost_disk")
 """The kinds of which only one fault is active at a time."""
 
+MAX_DOWNLOAD_SECONDS = 60
+"""How long the end of the faults waits for a node with a new disk to get its cluster's data."""
+
+DOWNLOAD_POLL_SECONDS = 0.1
+
 
 class _Cluster(Protocol):
     """The part of `SimulatedCluster` that the faults use."""
@@ -268,6 +273,14 @@ class FaultInjector:
         await self._restart_after(name, seconds, lose_disk=True)
         while not self._ended.is_set() and not self._has_caught_up(name, goal):
             await self._wait(CATCH_UP_POLL_SECONDS)
+        # The scenario may read from every node as soon as its block of faults has ended.
+        with trio.move_on_after(MAX_DOWNLOAD_SECONDS):
+            while self._lacks_data(name):  # noqa: ASYNC110  # no event marks that moment
+                await trio.sleep(DOWNLOAD_POLL_SECONDS)
+
+    def _lacks_data(self, name: str) -> bool:
+        peer = self._cluster._peers().get(name)
+        return peer is not None and not peer.store.has_data()
 
     def _has_caught_up(self, name: str, goal: CausalContext) -> bool:
         """Return whether the disk of `name` has every update of `goal` that still exists.

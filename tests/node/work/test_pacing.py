@@ -76,3 +76,14 @@ async def test_wait_ends_when_the_node_leaves():
         nursery.start_soon(cluster.leave, "n0")
         with trio.fail_after(5), pytest.raises(NodeClosed):
             await node.pace("key", every=1000)
+
+
+@simulated
+async def test_cancelled_calls_reserve_only_one_turn():
+    async with SimulatedCluster(2) as cluster:
+        await cluster.converged()
+        for _ in range(50):
+            with trio.move_on_after(0.1):
+                await cluster["n0"].pace("key", every=1)
+        with trio.fail_after(2.1):
+            await cluster["n1"].pace("key", every=1)
