@@ -230,3 +230,14 @@ def test_columns_are_aligned() -> None:
         "topic  what   1  20  300  u",
         "t      w     10   2    3  unit",
     ]
+
+
+def test_rows_are_printed_if_a_later_measurement_fails(monkeypatch, capsys) -> None:
+    def measure_and_fail(_progress):
+        yield summarize("crdt", "the first row", [1.0], "s")
+        raise ChildProcessError
+
+    monkeypatch.setattr(crdt, "measure", measure_and_fail)
+    with pytest.raises(ChildProcessError):
+        bench("crdt")
+    assert "the first row" in capsys.readouterr().out
