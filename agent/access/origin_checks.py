@@ -92,9 +92,3 @@ def _is_local_host(authority: str) -> bool:
         return host == "localhost" or ip_address(host or "").is_loopback
     except ValueError:
         return False
-
-
-def cookie_name(headers: Mapping[str, str]) -> str:
-    """Return the name of the cookie in which the dashboard of 0.13.0 stores its token."""
-    _, port = _host_and_port(f"http://{headers.get('host')}")
-    return f"coterie-token-{port}"

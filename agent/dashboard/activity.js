@@ -1,27 +1,31 @@
 // The convergence panel and the cluster's event feed.
 
+import { Field, discardIfUnchanged } from "./drafts.js";
 import { Editor } from "./editing.js";
-import { Component, StatusIcon, allOf, pluralize, html, formatList, resetIfUnchanged } from "./page.js";
+import { allOf, formatList, pluralize } from "./formats.js";
+import { Component, Status, StatusIcon, html } from "./page.js";
 
 function describeMinority({ present, expected, missing }) {
   return `Unknown: this member sees only ${present} of ${expected} expected members, and cannot compare its data with ${formatList(missing) ?? "the others"}.`;
 }
 
 /** Shows which members have all of this agent's data, currently and in recent polls. */
-export function Convergence({ live, agreement, history }) {
+export function Convergence({ live, data: agreement, problem, history }) {
   const { holding, lacking } = agreement ?? { holding: [live.name], lacking: [] };
   const running = holding.length + lacking.length;
   const { minority } = live;
   const names = [...new Set([...holding, ...lacking, ...(minority?.missing ?? [])])];
-  const summary = minority ? describeMinority(minority) : !agreement ? "Loading…" : lacking.length
+  const summary = minority ? describeMinority(minority) : !live.ready ? `Unknown: this member is not ready: ${live.reason}.`
+    : !agreement || problem ? "" : lacking.length
     ? `${formatList(lacking)} ${lacking.length === 1 ? "does" : "do"} not have all data yet.`
     : running === 1
       ? "There are no other members to replicate to."
       : `${allOf(running, "running member")} have all data.`;
-  return html`<section class="panel convergence ${minority ? "minority" : ""}">
+  return html`<section class="panel convergence ${minority || problem || !live.ready ? "minority" : ""}">
     <header><h2>Convergence</h2><span class="mono soft" title="Digest of the replicated data, excluding sharded maps and entries with a TTL. Members with equal digests have seen the same updates.">
       ${live.digest.slice(0, 12)}</span></header>
     <p>${summary}</p>
+    <${Status} data=${agreement} problem=${problem} />
     <div class="squares" aria-hidden="true">
       ${names.slice(0, 400).map(
         (name) => html`<i key=${name} title=${name} class=${holding.includes(name) && !minority?.missing.includes(name) ? "" : "lacking"} />`,
@@ -55,7 +59,9 @@ function describeEvent(event) {
     case "member":
       return [icon, event.member.name, description];
     case "event":
-      return ["broadcast", event.topic, `from ${event.origin}: ${JSON.stringify(event.payload)}`];
+      return ["broadcast", event.topic, `from ${event.origin}: ${event.payload}`];
+    case "gap":
+      return ["suspect", "this page", `was hidden or disconnected since ${event.since}, and has missed any events of that time`];
     case "lost":
       return ["suspect", event.origin, `sent ${pluralize(event.missed, "broadcast")} that could not be recovered`];
     case "lagged":
@@ -75,13 +81,13 @@ export class Events extends Component {
     this.setState({ frozen: this.state.frozen ? null : this.props.events });
   }
 
-  async broadcast(event) {
+  broadcast(event) {
     event.preventDefault();
-    const form = event.target;
-    const topic = form.topic.value;
-    const payload = form.payload.value;
+    const topic = event.target.topic.value;
+    const payload = event.target.payload.value;
     const body = JSON.stringify(payload ? { topic, payload } : { topic });
-    if (await this.editor.send({ method: "POST", path: "v1/broadcast", body, isAdditive: true })) resetIfUnchanged(form, { topic, payload });
+    const onSaved = () => discardIfUnchanged({ topic, payload });
+    this.editor.run(() => this.editor.send({ method: "POST", path: "v1/broadcast", body, what: `broadcast to "${topic}"`, onSaved }));
   }
 
   render({ events }, { filter, frozen }, { canWrite }) {
@@ -110,8 +116,8 @@ export class Events extends Component {
         )}
       </ul>
       ${canWrite && html`<form class="line" onInput=${this.editor.onInput} onSubmit=${(event) => this.broadcast(event)}>
-        <input name="topic" required placeholder="topic" aria-label="Broadcast topic" />
-        <input name="payload" placeholder="message" aria-label="Broadcast message" />
+        <${Field} draft="topic" name="topic" required placeholder="topic" aria-label="Broadcast topic" />
+        <${Field} draft="payload" name="payload" placeholder="message" aria-label="Broadcast message" />
         <button>Broadcast</button>
       </form>`}
       ${this.editor.state !== "idle" && this.editor.render()}

@@ -1,13 +1,16 @@
 // The HTTP client for the agent that served this page.
 
-/** An error response from the agent. The status is 0 if the agent did not respond. */
+/** An error response from the agent, with the `fields` of its body. The status is 0 if the agent did not respond. */
 export class Problem extends Error {
-  constructor(status, detail, tokenFile) {
+  constructor(status, detail, fields = {}) {
     super(detail);
     this.status = status;
-    this.tokenFile = tokenFile; // Where an agent that cannot identify its local clients keeps their token.
+    this.fields = fields;
   }
 }
+
+/** Announces `refused` with a `Problem` if the token is not valid, and `reload` if all that the page shows may be old. */
+export const agentEvents = new EventTarget();
 
 /** Builds the URL of a route. Names go in the query, because browsers resolve ".." in a path. */
 export function buildUrl(path, query = {}) {
@@ -28,10 +31,16 @@ function credentials() {
 /** Sends a request, and returns the result of `consume` for its response. Throws `Problem` on failure. */
 async function exchange(url, options, consume) {
   try {
-    const response = await fetch(url, { ...options, headers: { ...credentials(), ...options.headers } });
+    const headers = { ...credentials(), ...options.headers };
+    // With the cache, Firefox would make a second window wait until the stream of the first has ended.
+    const response = await fetch(url, { ...options, headers, cache: "no-store" });
     if (response.ok) return await consume(response);
     const content = /json/.test(response.headers.get("Content-Type")) ? await response.json() : {};
-    throw new Problem(response.status, content.detail ?? `the response has the status ${response.status}`, content.token_file);
+    const problem = new Problem(response.status, content.detail ?? `the response has the status ${response.status}`, content);
+    // A request that was sent before a login says nothing about the new token.
+    const isStoredToken = headers.Authorization === credentials().Authorization;
+    if (problem.status === 401 && isStoredToken) agentEvents.dispatchEvent(new CustomEvent("refused", { detail: problem }));
+    throw problem;
   } catch (error) {
     throw error instanceof Problem ? error : new Problem(0, "the agent is not responding");
   }
@@ -58,43 +67,22 @@ export function followLogins(onChange) {
   window.addEventListener("storage", ({ key, newValue }) => (key === TOKEN_KEY || key === null) && onChange(newValue !== null));
 }
 
-/** Wraps `work` so that it never runs concurrently: calls made while it runs cause one more run.
- * A `Problem` is ignored, because the live stream reports the same failure. */
-export function coalesced(work) {
-  let running = false;
-  let rerun = false;
-  return async () => {
-    rerun = running;
-    if (running || document.hidden) return;
-    running = true;
-    try {
-      do {
-        rerun = false;
-        await work();
-      } while (rerun);
-    } catch (problem) {
-      if (!(problem instanceof Problem)) throw problem;
-    } finally {
-      running = false;
-    }
-  };
-}
-
-const STREAM_TIMEOUT_MS = 5000; // The agent sends a message every second.
+const STREAM_TIMEOUT_MS = 3500; // The agent sends a message every second.
 const RECONNECT_DELAY_MS = 1000;
 
 /** The agent's event stream. It is open only while the page is visible, because all tabs of a
  * browser share a small number of connections. */
 export class LiveStream {
-  /** Calls `onMessage` with each event, and `onProblem` with the reason when the stream fails. */
-  constructor(onMessage, onProblem) {
+  /** Calls `onMessage` with the text of each event, and `onEnd` when the stream ends, with a `Problem` if it has failed. */
+  constructor(onMessage, onEnd) {
     this.onMessage = onMessage;
-    this.onProblem = onProblem;
+    this.onEnd = onEnd;
     document.addEventListener("visibilitychange", () => this.start());
     this.start();
   }
 
   async start() {
+    if (this.connection) this.onEnd(null);
     this.stop();
     if (document.hidden) return;
     const connection = new AbortController();
@@ -104,7 +92,7 @@ export class LiveStream {
       .catch((problem) => problem);
     if (connection !== this.connection) return;
     this.stop();
-    if (problem) this.onProblem(problem);
+    this.onEnd(problem);
     // Do not reconnect until the user enters another token.
     if (problem?.status !== 401 && problem?.status !== 403) this.timer = setTimeout(() => this.start(), RECONNECT_DELAY_MS);
   }
@@ -117,7 +105,7 @@ export class LiveStream {
       this.resetTimeout();
       const lines = (unfinished + part.value).split("\n");
       unfinished = lines.pop();
-      for (const line of lines) if (line.startsWith("data:")) this.onMessage(JSON.parse(line.slice(5)));
+      for (const line of lines) if (line.startsWith("data:")) this.onMessage(line.slice(5));
     }
   }
 

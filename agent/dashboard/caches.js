@@ -1,11 +1,10 @@
 // The panel for the caches of web frameworks. It is hidden if there are none.
 
-import { Label, formatBytes, html } from "./page.js";
+import { formatBytes, formatCount } from "./formats.js";
+import { Label, Status, html } from "./page.js";
 
 const MAX_ROWS = 100;
 const COLUMNS = ["Entries", "Size", "Hit rate", "Hits", "Misses", "Evictions"];
-
-const formatCount = (count) => count.toLocaleString("en");
 
 /** Shows an amount, followed by its limit if it has one. */
 const Usage = ({ amount, limit, format }) => html`${format(amount)}${limit !== null && html`<span class="soft"> of ${format(limit)}</span>`}`;
@@ -18,11 +17,13 @@ const Row = ({ name, storage, entries, max_entries, bytes, max_bytes, hits, miss
   ${[hits, misses, evictions].map((count) => html`<td class="number">${formatCount(count)}</td>`)}
 </tr>`;
 
-export function Caches({ caches }) {
-  if (!caches.length) return null;
+export function Caches({ data, problem }) {
+  const caches = data?.caches ?? [];
+  if (!caches.length && !problem) return null;
   return html`<section class="panel caches">
     <header><h2>Caches</h2><span class="soft">on this member, since it started</span></header>
-    <div class="scroll" tabindex="0" role="region" aria-label="Caches"><table>
+    <${Status} data=${data} problem=${problem} />
+    <div hidden=${!caches.length} class="scroll" tabindex="0" role="region" aria-label="Caches"><table>
       <thead><tr><th>Name</th>${COLUMNS.map((title) => html`<th class="number">${title}</th>`)}</tr></thead>
       <tbody>${caches.slice(0, MAX_ROWS).map((each) => html`<${Row} key=${`${each.storage} ${each.name}`} ...${each} />`)}</tbody>
     </table></div>

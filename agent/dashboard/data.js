@@ -1,10 +1,12 @@
 // The data browser: a paged list of names, and the contents of the selected name.
 
 import { read } from "./agent.js";
-import { Editor, confirmingCurrent } from "./editing.js";
+import { Field, drafts } from "./drafts.js";
+import { Editor } from "./editing.js";
+import { abbreviate, compareNames, formatCommand, formatCount, formatVariable, pluralize } from "./formats.js";
 import { Loader } from "./loading.js";
-import { Operations } from "./operations.js";
-import { Component, Label, Loading, Ttl, compareNames, formatCommand, formatVariable, html, pluralize } from "./page.js";
+import { Operations, destroy, nameOf } from "./operations.js";
+import { Component, Label, Loading, Ttl, html } from "./page.js";
 import { ShardedLookup, ShardedMaps } from "./sharded.js";
 import { Values } from "./values.js";
 
@@ -23,17 +25,17 @@ class PagedList extends Loader {
   componentDidUpdate() {
     const { data, starts, isLoading } = this.state;
     // The last entries have been deleted.
-    if (!isLoading && starts.length > 1 && !data.rows.length && !data.next) this.goToPage(starts.slice(0, -1));
+    if (!isLoading && starts.length > 1 && data && !data.rows.length && !data.next) this.goToPage(starts.slice(0, -1));
   }
 
   find(text) {
     this.setState({ find: text, starts: [""], isLoading: true });
-    this.loadAfter(SEARCH_DELAY_MS);
+    this.poller.loadAfter(SEARCH_DELAY_MS);
   }
 
   goToPage(starts) {
-    this.cancel();
-    this.setState({ starts, isLoading: true }, () => this.load());
+    this.poller.cancel();
+    this.setState({ starts, isLoading: true }, this.poller.load);
   }
 
   /** Renders the search field and the pagination buttons. */
@@ -41,14 +43,16 @@ class PagedList extends Loader {
     const { data: page, find, starts, isLoading } = this.state;
     const first = (starts.length - 1) * PAGE_ROWS + 1;
     const rows = page?.rows.length ?? 0;
-    return html`<div class="line">
+    // A disabled button would lose the focus.
+    const pageButton = (label, symbol, target) => html`<button aria-label=${label} aria-disabled=${!target} onClick=${() => target && this.goToPage(target)}>${symbol}</button>`;
+    return html`<div class="line filter">
       <input type="search" placeholder="find ${what}" aria-label="Find ${what}" value=${find}
         onInput=${(event) => this.find(event.target.value)} />
-      ${(starts.length > 1 || page?.next) && html`
-        <button aria-label="Previous page" disabled=${starts.length === 1} onClick=${() => this.goToPage(starts.slice(0, -1))}>‹</button>
-        ${rows > 0 && html`<span class="soft">${first.toLocaleString("en")}–${(first + rows - 1).toLocaleString("en")}
-          ${page?.type && !page.has_more && !find && ` of ${page.entries.toLocaleString("en")}`}</span>`}
-        <button aria-label="Next page" disabled=${isLoading || !page?.next} onClick=${() => this.goToPage([...starts, page.next])}>›</button>`}
+      ${(starts.length > 1 || page?.next) && html`<div class="pager">
+        ${pageButton("Previous page", "‹", starts.length > 1 && starts.slice(0, -1))}
+        ${rows > 0 && html`<span class="soft">${formatCount(first)}–${formatCount(first + rows - 1)}${page?.type && !page.has_more && !find && ` of ${formatCount(page.entries)}`}</span>`}
+        ${pageButton("Next page", "›", !isLoading && page?.next && [...starts, page.next])}
+      </div>`}
       ${isLoading && page && html`<${Loading} />`}
       ${!isLoading && find && page?.type && !rows && !page.next && html`<span class="soft">Nothing matches the filter.</span>`}
     </div>`;
@@ -68,20 +72,19 @@ class Names extends PagedList {
 }
 
 /** Describes a value for a confirmation, as in "a map with 5,000 entries". */
-function describeValue({ type, entries, has_more: hasMore, text }) {
-  if (!["map", "set", "ormap"].includes(type)) return `the ${type}${text ? ` with the value ${text.slice(0, 80)}` : ""}`;
+function describeValue(value) {
+  const { type, entries, has_more: hasMore, text } = value;
+  if (!["map", "set", "ormap"].includes(type)) return `the ${type}${text ? ` with the value ${abbreviate(value)}` : ""}`;
   return `the ${type} with ${hasMore ? "over " : ""}${type === "set" ? pluralize(entries, "element") : pluralize(entries, "entry", "entries")}`;
 }
 
-const contentOf = ({ entries, text, rows }) => JSON.stringify([entries, text, rows?.map((row) => [row.key, row.text])]);
-
 class Value extends PagedList {
   editor = new Editor(this);
-  /** The rows of a map in which the user has typed. They stay on the page until they are closed. */
-  drafts = new Map();
 
   getChildContext() {
-    return { editor: this.editor };
+    // A request cannot name a binary key.
+    const isBinary = this.state.data?.path.some((step) => !step.is_text);
+    return { editor: this.editor, canWrite: this.context.canWrite && !isBinary };
   }
 
   componentDidUpdate(_, previous) {
@@ -90,36 +93,23 @@ class Value extends PagedList {
     // On a phone, the pane is below the names.
     if (page && !previous.data) document.querySelector(".value-pane").scrollIntoView({ block: "nearest" });
     if (page?.entries && !previous.data?.entries) this.props.onExists(page.path[0].place);
-    if (previous.data && contentOf(page) !== contentOf(previous.data)) this.editor.noteChanges(page.path[0].key, 1);
+    // The result of an edit must show at once.
+    if (this.editorState === "pending" && this.editor.state !== "pending") this.poller.load();
+    this.editorState = this.editor.state;
   }
-
-  componentWillUnmount() {
-    super.componentWillUnmount();
-    this.editor.noteChanges(this.state.data?.path[0].key, Infinity);
-  }
-
-  /** Sends a write, and returns whether it was saved. See `Editor.send`. */
-  send = async (write, prepare) => {
-    if (!this.state.data.path.every((step) => step.is_text)) return this.editor.refuse("The dashboard cannot edit values under a binary key.");
-    const isSaved = await this.editor.send(write, prepare);
-    this.load();
-    return isSaved;
-  };
 
   /** Deletes the selected value after confirmation, and then opens its parent. */
-  async drop({ path }) {
-    const [{ key: name }, ...inner] = path;
+  drop(page) {
     const selected = location.hash;
-    const write = inner.length
-      ? { method: "POST", path: "v1/ormaps", query: { name }, body: JSON.stringify({ path: inner.map((step) => step.key), delete: true }) }
-      : { method: "DELETE", path: "v1/names", query: { name } };
     // The agent deletes the name in all its types.
-    const describe = (page) => `This deletes "${path.map((step) => step.key).join(" › ")}" on all members: ${[page, ...page.namesakes].map(describeValue).join(", and ")}.`;
-    const confirm = confirmingCurrent(this.context.confirm, "Delete", { path }, describe);
-    if (await this.send(write, confirm) && location.hash === selected) this.props.onOpen(inner.length ? { place: path.at(-2).place } : {});
+    const describe = (current) => `This deletes "${nameOf(page)}" on all members: ${[current, ...current.namesakes].map(describeValue).join(", and ")}.`;
+    destroy({ ...this.context, editor: this.editor }, page, "delete", describe, () => {
+      if (location.hash === selected) this.props.onOpen(page.path.length > 1 ? { place: page.path.at(-2).place } : {}, `Deleted "${nameOf(page)}".`);
+    });
   }
 
-  render({ selection, onOpen, others }, { data: page }, { canWrite }) {
+  render({ selection, onOpen, others }, { data: page }, { readOnlyReason }) {
+    const { canWrite } = this.getChildContext();
     if (!page) return html`<div class="value-pane">${this.renderStatus()}</div>`;
     const { path, type } = page;
     if (page.is_sharded && !page.entries) return html`<${ShardedLookup} name=${path[0].key} />`;
@@ -131,13 +121,13 @@ class Value extends PagedList {
             : html`<bdi><${Label} text=${step.key} /></bdi>`)}
           <span class="soft"> ${type}</span></h3>
         <${Ttl} seconds=${Math.min(page.ttl ?? page.name_ttl, page.name_ttl ?? page.ttl)} />
-        ${!canWrite && html`<b>read-only</b>`}
         ${canWrite && page.entries > 0 && html`<button class="quiet danger" onClick=${() => this.drop(page)}>Delete</button>`}
       </header>
       ${this.renderStatus()}
       ${selection.type && selection.type !== type && html`<p>This name already exists as a ${type}, so it cannot be a ${selection.type}.</p>`}
+      ${!canWrite && html`<p class="soft">Read-only: ${readOnlyReason || "the dashboard cannot edit values under a binary key"}.</p>`}
       ${page.is_sharded && html`<p>This is not the sharded map of the same name.</p>`}
-      <${Operations} page=${page} send=${this.send} drafts=${this.drafts} others=${others} onOpen=${onOpen}
+      <${Operations} page=${page} others=${others} onOpen=${onOpen} redraw=${() => this.forceUpdate()}
         filter=${() => this.filter(type === "set" ? "an element" : "a key")} />
       ${this.editor.render()}
     </div>`;
@@ -151,10 +141,10 @@ function NewName({ onNew }) {
   const submit = (event) => {
     event.preventDefault();
     onNew({ name: event.target.name.value, type: event.target.type.value });
-    event.target.reset();
+    drafts.delete("new name");
   };
   return html`<form class="line" onSubmit=${submit}>
-    <input name="name" required placeholder="new name" aria-label="New name" />
+    <${Field} draft="new name" name="name" required placeholder="new name" aria-label="New name" />
     <select name="type" aria-label="Type">${TYPES.map((type) => html`<option>${type}</option>`)}</select>
     <button>Open</button>
   </form>`;
@@ -181,29 +171,36 @@ function Empty({ live: { application, token } }, { canWrite }) {
 /** Reads the selection from the URL fragment, so that it survives a reload and can be shared. */
 const selectionFromUrl = () => Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
 
+/** Selects a value. Assigning an empty fragment to `location.hash` would scroll to the top. */
+export function select(selection, message = "") {
+  history.pushState(null, "", `#${new URLSearchParams(selection)}`);
+  window.dispatchEvent(new CustomEvent("hashchange", { detail: message }));
+}
+
 export class Data extends Component {
-  state = { selection: selectionFromUrl(), existing: "" };
+  state = { selection: selectionFromUrl(), existing: "", message: "" };
+  onSelected = ({ detail }) => this.setState({ selection: selectionFromUrl(), existing: "", message: detail });
 
   componentDidMount() {
-    window.addEventListener("hashchange", () => this.setState({ selection: selectionFromUrl(), existing: "" }));
+    window.addEventListener("hashchange", this.onSelected);
   }
 
-  open = (selection) => {
-    location.hash = new URLSearchParams(selection).toString();
-  };
+  componentWillUnmount() {
+    window.removeEventListener("hashchange", this.onSelected);
+  }
 
-  render({ live }, { selection, existing }, { canWrite }) {
+  render({ live }, { selection, existing, message }, { canWrite }) {
     const isOpen = selection.place || selection.type;
     const others = live.members
-      .filter((each) => each.state === "alive" && each.name !== live.name)
+      .filter((each) => each.state === "alive" && !each.observer && each.name !== live.name)
       .map((each) => each.name).sort(compareNames);
     return html`<section class="panel data" id="data">
-      <header><h2>Data</h2>${canWrite && html`<${NewName} onNew=${this.open} />`}</header>
+      <header><h2>Data</h2><span class="soft deleted" role="status">${message}</span>${canWrite && html`<${NewName} onNew=${select} />`}</header>
       <div class="halves">
-        <${Names} selection=${{ keep: existing }} open=${existing || selection.place} onOpen=${this.open} />
+        <${Names} selection=${{ keep: existing }} open=${existing || selection.place} onOpen=${select} />
         ${"sharded" in selection ? html`<${ShardedLookup} key=${selection.sharded} name=${selection.sharded} />`
           : isOpen ? html`<${Value} key=${JSON.stringify(selection)} selection=${selection} others=${others}
-              onOpen=${this.open} onExists=${(place) => this.setState({ existing: place })} />`
+              onOpen=${select} onExists=${(place) => this.setState({ existing: place })} />`
           : html`<${Empty} live=${live} />`}
       </div>
     </section>`;

@@ -1,8 +1,9 @@
 // The diagnostics dialog.
 
 import { read } from "./agent.js";
+import { formatCommand } from "./formats.js";
 import { Loader } from "./loading.js";
-import { Dialog, StatusIcon, formatCommand, html } from "./page.js";
+import { Dialog, StatusIcon, html } from "./page.js";
 
 const TIMEOUT_MS = 60_000;
 
@@ -11,7 +12,10 @@ const CLIENT_COMMAND = /(?<=`|run )coterie(?= (?!agent|config|keygen|token|audit
 
 /** Shows the findings of the agent's self-checks, like `coterie doctor`. */
 export class DiagnosticsDialog extends Loader {
-  loadsOnce = true; // The checks query every member.
+  constructor(props) {
+    super(props);
+    this.poller.delay = null; // The checks query every member.
+  }
 
   fetch() {
     return read("v1/doctor", {}, TIMEOUT_MS);
@@ -21,14 +25,15 @@ export class DiagnosticsDialog extends Loader {
     const { findings, notes } = data ?? {};
     const options = application || location.host === "127.0.0.1:7848" ? [] : ["--agent", location.origin];
     const withApplication = (text) => text.replace(CLIENT_COMMAND, () => formatCommand(application, options));
+    const list = (items, kind) => html`<ul class="plain ${kind}">${items.map(({ check, what, remedy }) => html`<li>
+      <p>${kind === "findings" && html`<${StatusIcon} state="suspect" /> `}<b>${check}</b>: ${withApplication(what)}</p>
+      ${remedy && html`<p class="soft">Try: ${withApplication(remedy)}</p>`}
+    </li>`)}</ul>`;
     return html`<${Dialog} title="Diagnostics" onClose=${onClose}>
       ${this.renderStatus()}
       ${findings?.length === 0 && html`<p><${StatusIcon} state="alive" /> No problems found.</p>`}
-      <ul class="plain">
-        ${findings?.concat(notes).map(({ check, what, remedy }) => html`<li>
-          <p><b>${check}</b>: ${withApplication(what)}</p>${remedy && html`<p class="soft">Try: ${withApplication(remedy)}</p>`}
-        </li>`)}
-      </ul>
+      ${findings && list(findings, "findings")}
+      ${notes?.length > 0 && html`<h3>Notes</h3>${list(notes, "notes")}`}
     <//>`;
   }
 }

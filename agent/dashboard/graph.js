@@ -1,7 +1,8 @@
 // A radial graph with this member at the center. Distance shows the round-trip time on a
 // logarithmic scale, and red arrows mark links that deliver no datagrams.
 
-import { Shape, compareNames, html, formatRtt, moveFocus, tabStop } from "./page.js";
+import { compareNames, formatRtt } from "./formats.js";
+import { Shape, html, moveFocus, tabStop } from "./page.js";
 
 const OUTER_RADIUS = 200;
 const INNER_RADIUS = 70;

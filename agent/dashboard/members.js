@@ -1,10 +1,11 @@
 // The members panel (a graph or a table), the member details dialog, and the suspicions panel.
 
 import { read } from "./agent.js";
-import { Editor, confirming } from "./editing.js";
+import { Editor } from "./editing.js";
+import { compareNames, formatDuration, formatRtt, pluralize } from "./formats.js";
 import { Graph } from "./graph.js";
 import { Loader } from "./loading.js";
-import { Component, Dialog, Loading, StatusIcon, compareNames, pluralize, formatDuration, html, formatRtt, moveFocus, tabStop } from "./page.js";
+import { Component, Dialog, Status, StatusIcon, createRef, html, moveFocus, tabStop } from "./page.js";
 
 const MAX_GRAPH_MEMBERS = 60; // Larger clusters default to the table.
 const MAX_PHONE_GRAPH_MEMBERS = 7; // More members would be too close together for a finger.
@@ -13,10 +14,12 @@ const STATE_ORDER = ["failed", "suspect", "alive", "left"]; // Most urgent first
 
 const formatTags = (member) => Object.entries(member.tags).map(([key, value]) => `${key}=${value}`);
 
-/** Returns whether each of `words` occurs in the member's name, address, state or tags. */
+const formatState = (member) => (member.observer ? `${member.state} observer` : member.state);
+
+/** Returns whether each of `words` is the member's state, or occurs in its name, address or tags. */
 function matches(member, words) {
-  const text = [member.name, member.address, member.state, ...formatTags(member)].join(" ").toLowerCase();
-  return words.every((word) => text.includes(word));
+  const text = [member.name, member.address, ...formatTags(member)].join(" ").toLowerCase();
+  return words.every((word) => formatState(member).split(" ").includes(word) || text.includes(word));
 }
 
 function Table({ me, members, onOpen }) {
@@ -31,7 +34,7 @@ function Table({ me, members, onOpen }) {
         ${rows.slice(0, MAX_TABLE_ROWS).map(
           (member, index) => html`<tr key=${member.id} class=${member.state}>
             <td><button class="link" data-row tabindex=${tabStop(index)} onClick=${() => onOpen(member.name)}>${member.name}</button></td>
-            <td><${StatusIcon} state=${member.state} /> ${member.state}</td>
+            <td><${StatusIcon} state=${member.state} /> ${formatState(member)}</td>
             <td class="number">${member.name === me ? "this agent" : formatRtt(member.rtt)}</td>
             <td class="mono">${member.address}</td>
             <td class="soft">${formatTags(member).join(" ")}</td>
@@ -40,7 +43,6 @@ function Table({ me, members, onOpen }) {
       </tbody>
     </table>
     ${hidden > 0 && html`<p class="soft">${pluralize(hidden, "more member")} not shown. Use the filter.</p>`}
-    ${!rows.length && html`<p class="soft">No member matches the filter.</p>`}
   </div>`;
 }
 
@@ -56,7 +58,7 @@ function JoinHint({ address, application }) {
 export class Members extends Component {
   state = { filter: "", view: "" };
 
-  render({ live, unreached, onOpen }, { filter, view }) {
+  render({ live, unreached, problem, onOpen }, { filter, view }) {
     const { members, name: me } = live;
     const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
     const matching = members.filter((member) => matches(member, words));
@@ -71,7 +73,8 @@ export class Members extends Component {
           value=${filter} onInput=${(event) => this.setState({ filter: event.target.value })} />
         <div class="choice" role="group" aria-label="View">${choice("graph")}${choice("table")}</div>
       </header>
-      ${shown === "graph"
+      ${problem && html`<p class="problem" role="alert">Cannot check the links: ${problem}</p>`}
+      ${!matching.length ? html`<p class="soft">No member matches the filter.</p>` : shown === "graph"
         ? html`<${Graph} me=${me} members=${matching} unreached=${unreached} onOpen=${onOpen} />`
         : html`<${Table} me=${me} members=${matching} onOpen=${onOpen} />`}
       ${members.length === 1 && html`<${JoinHint} address=${live.address} application=${live.application} />`}
@@ -82,39 +85,49 @@ export class Members extends Component {
 /** Shows a member's details and its suspicion history. */
 export class MemberDialog extends Loader {
   editor = new Editor(this);
+  dialog = createRef();
   path = `v1/members/${encodeURIComponent(this.props.member.name)}`;
 
   async fetch() {
     return (await read(`${this.path}/why`)).cases;
   }
 
-  async forceLeave() {
-    const what = `This removes 1 member, ${this.props.member.name}, from the cluster. Do this only if it has stopped
-      permanently. If it is merely cut off, its bounded-counter rights can be spent twice.`;
-    const confirm = confirming(this.context.confirm, "Force leave", what);
-    if (await this.editor.send({ method: "POST", path: `${this.path}/force-leave` }, confirm)) this.props.onClose();
-  }
+  forceLeave = () => this.editor.run(async () => {
+    const { name } = this.props.member;
+    const { confirm } = this.context;
+    const edit = { method: "POST", path: `${this.path}/force-leave`, what: `force ${name} to leave`, onSaved: () => this.dialog.current?.close() };
+    const what = `This removes 1 member, ${name}, from the cluster. Do this only if it has stopped permanently. The others
+      take over its bounded-counter rights, which can be spent twice if it is merely cut off.`;
+    if (!await confirm("Force leave", what)) return;
+    await this.editor.send(edit).catch(async (problem) => {
+      if (!problem.fields?.shards) throw problem;
+      const loss = `Only ${name} has ${pluralize(problem.fields.shards, "shard")}. If it leaves, the entries of the sharded maps in
+        them are lost for good, as with --lose-shards. To keep them, start it again instead.`;
+      if (await confirm("Lose shards", loss)) await this.editor.send({ ...edit, query: { lose_shards: true } });
+    });
+  });
 
   render({ member, onClose }, { data: cases }, { isAdmin }) {
     const isUnreachable = member.state === "suspect" || member.state === "failed";
     const facts = [
-      ["state", html`<${StatusIcon} state=${member.state} /> ${member.state}`],
+      ["state", html`<${StatusIcon} state=${member.state} /> ${formatState(member)}`],
       ["address", member.address],
       ["round-trip time", formatRtt(member.rtt) || "not measured"],
       ["id", member.id],
       ["incarnation", member.incarnation],
       ...Object.entries(member.tags).map(([key, value]) => [`tag ${key}`, value]),
     ];
-    return html`<${Dialog} title=${member.name} onClose=${onClose}>
+    return html`<${Dialog} ref=${this.dialog} title=${member.name} onClose=${onClose}>
       ${this.renderStatus()}
       <dl>${facts.map(([term, fact]) => html`<dt key=${term}>${term}</dt><dd>${fact}</dd>`)}</dl>
       <h3>Suspicions</h3>
       ${cases?.length === 0 && html`<p class="soft">No suspicions recorded.</p>`}
       <ul class="plain">${cases?.map((each) => html`<li>${each.words}</li>`)}</ul>
       ${isUnreachable && html`<footer>
-        ${isAdmin ? html`<button class="danger" onClick=${() => this.forceLeave()}>Force leave</button>${this.editor.render()}`
+        ${isAdmin ? html`<button class="danger" onClick=${this.forceLeave}>Force leave</button>`
           : html`<span class="soft">Forcing a member to leave requires an admin token.</span>`}
       </footer>`}
+      ${this.editor.state !== "idle" && this.editor.render()}
     <//>`;
   }
 }
@@ -123,11 +136,12 @@ export class MemberDialog extends Loader {
 const formatAge = (seconds) => (seconds < 10 ? "just now" : `${formatDuration(seconds)} ago`);
 
 /** Lists recent suspicions with their accusers and outcomes. */
-export function Suspicions({ cases, onOpen }) {
+export function Suspicions({ data, problem, onOpen }) {
+  const cases = data?.cases;
   const outcomeIcons = { open: "suspect", failed: "failed", left: "left" };
   return html`<section class="panel suspicions">
     <header><h2>Suspicions</h2></header>
-    ${!cases && html`<${Loading} />`}
+    <${Status} data=${data} problem=${problem} />
     ${cases?.length === 0 && html`<p class="soft">No member has been suspected.</p>`}
     <ul class="rows scroll" onKeyDown=${moveFocus}>
       ${cases?.map((each, index) => {

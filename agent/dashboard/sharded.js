@@ -1,8 +1,9 @@
 // The health and names of the sharded maps. Their entries are spread over the members, so they are only looked up.
 
 import { read, request } from "./agent.js";
+import { formatBytes, formatValue, parseExactly, pluralize } from "./formats.js";
 import { Loader } from "./loading.js";
-import { Label, StatusIcon, formatBytes, html, moveFocus, pluralize, tabStop } from "./page.js";
+import { Label, StatusIcon, html, moveFocus, tabStop } from "./page.js";
 
 const MAX_NAMES = 100;
 
@@ -47,8 +48,7 @@ export class ShardedLookup extends Loader {
     if (segments.some((text) => /^\.{0,2}$/.test(text))) throw new Error("a browser cannot request this name or key");
     try {
       const body = await request("GET", `v1/sharded/${segments.map(encodeURIComponent).join("/")}`);
-      // Parsing the body would round large integers.
-      return { key, text: body.slice('{"value":'.length, -1) };
+      return { key, text: formatValue(parseExactly(body).value) };
     } catch (problem) {
       if (problem.status !== 404) throw problem;
       return { key, text: null };
@@ -62,8 +62,8 @@ export class ShardedLookup extends Loader {
 
   lookUp(event) {
     event.preventDefault();
-    this.cancel();
-    this.setState({ key: event.target.key.value, data: null, problem: "" }, () => this.load());
+    this.poller.cancel();
+    this.setState({ key: event.target.key.value, data: null, problem: "" }, this.poller.load);
   }
 
   render({ name }, { data }) {

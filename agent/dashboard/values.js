@@ -1,6 +1,7 @@
 // A list of values that shows the name, type and a preview of each.
 
-import { Label, Ttl, pluralize, html, moveFocus, tabStop } from "./page.js";
+import { pluralize } from "./formats.js";
+import { Label, Ttl, html, moveFocus, tabStop } from "./page.js";
 
 const preview = (row) => row.text ?? `${row.has_more ? "over " : ""}${pluralize(row.entries, "entry", "entries")}`;
 
@@ -15,3 +16,7 @@ export function Values({ rows, open, onOpen }) {
     )}
   </ul>`;
 }
+
+/** Shows the length of the queue `name`, its workers, and a link to its failed jobs. */
+export const QueueFacts = ({ name, jobs, workers, failed, onOpen }) => html`${pluralize(jobs, "job")}, ${pluralize(workers, "worker")}, ${failed
+  ? html`<button class="link problem" onClick=${() => onOpen({ name: `${name}.failed`, type: "map" })}>${failed.toLocaleString("en")} failed</button>` : "none failed"}`;

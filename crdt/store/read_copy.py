@@ -6,7 +6,6 @@ takes only milliseconds. The copy has the state of one moment, and any thread ca
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import TypeVar
 
 from coterie.crdt.core.clock import HybridClock
@@ -14,7 +13,6 @@ from coterie.crdt.core.expiry import ExpiryIndex
 from coterie.crdt.core.kernel import Kernel
 from coterie.crdt.core.key_index import KeyIndex
 from coterie.crdt.core.keys import after_prefix
-from coterie.crdt.core.paths import sections
 from coterie.crdt.core.schema import TYPES
 from coterie.crdt.types.replicated import Replicated
 
@@ -56,19 +54,12 @@ def is_large(kernel: Kernel, prefix: bytes) -> bool:
     return len(kernel.entries) > limit and kernel.count(prefix) > limit
 
 
-def copy_if_large(value: T, key_prefix: bytes = b"", *, lists_names: bool = False) -> T | None:
-    """Return a copy of the leaves of `value` under `key_prefix`, or None if a read visits few.
-
-    A read that only `lists_names` visits one leaf for each key of an `ORMap`.
-    """
+def copy_if_large(value: T, key_prefix: bytes = b"") -> T | None:
+    """Return a copy of the leaves of `value` under `key_prefix`, or None if a read visits few."""
     prefix = value._prefix + key_prefix
     if not is_large(value._kernel, prefix):
         return None
     value._hide_if_expired()
-    if lists_names:
-        names = sections(value._kernel.key_index, prefix)
-        if next(islice(names, MAX_DIRECT_READ_LEAVES, None), None) is None:
-            return None
     # `INSIDE` has the types that can be nested in a value. An `ORMap` can contain counters, whereas
     # an `LWWMap` or an `ORSet` contains only plain data.
     is_container = bool(value.INSIDE)

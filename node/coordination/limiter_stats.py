@@ -15,6 +15,9 @@ MAX_TRACKED_LIMITERS = 256
 
 MAX_RESPONSE_BYTES = 700
 
+MORE_LIMITERS = "more"
+"""Ends a response that has no room for all limiters."""
+
 MAX_NAME_LENGTH = 60
 """Limiter names are truncated to this many characters in the response."""
 
@@ -44,6 +47,7 @@ class LimiterStats:
             row = [name[:MAX_NAME_LENGTH], rate, per, admitted, rejected]
             remaining_bytes -= len(pack(row))
             if remaining_bytes < 0:
+                rows.append(MORE_LIMITERS)
                 break
             rows.append(row)
         return rows

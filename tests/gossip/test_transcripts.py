@@ -4,7 +4,8 @@ Each line is one datagram, with its sender, recipient and messages. Sequence num
 from `#1`. A claim is written as `name state incarnation`, followed by `by` and the accuser if there
 is one, and the name gets a `'` for each restart. A line ends with `lost` if the datagram is
 dropped. Coordinates are omitted. Unless a test starts its own members, they have already converged
-and have no pending gossip.
+and have no pending gossip. A member raises its incarnation to 1 when it announces that it has its
+cluster's data.
 
 A protocol change shows up here as a different transcript. If the change is intended, copy the new
 transcript from the output of `pytest`.
@@ -116,11 +117,19 @@ def test_join() -> None:
     net.run(0.1)
     net.assert_lines(
         "b -> a  Join b alive 0",
-        "a -> b  Claims (a alive 0) + Table ()",
-        "b -> a  Join b alive 0 + Claims (a alive 0)",
-        "b -> a  AdmissionRequest + Claims (a alive 0)",
-        "a -> b  Table (a alive 0, b alive 0) + Claims (b alive 0)",
-        "a -> b  Admission + Claims (b alive 0)",
+        "a -> b  Claims (a alive 1) + Table ()",
+        "b -> a  Join b alive 0 + Claims (a alive 1)",
+        "b -> a  AdmissionRequest + Claims (a alive 1)",
+        "a -> b  Table (a alive 1, b alive 0) + Claims (a alive 1, b alive 0)",
+        "a -> b  Admission + Claims (a alive 1, b alive 0)",
+        "b -> a  Claims (a alive 1, b alive 1)",
+        "a -> b  Claims (a alive 1, b alive 1)",
+        "b -> a  Claims (a alive 1, b alive 1)",
+        "a -> b  Claims (a alive 1, b alive 1)",
+        "b -> a  Claims (a alive 1, b alive 1)",
+        "a -> b  Claims (a alive 1, b alive 1)",
+        "b -> a  Claims (a alive 1, b alive 1)",
+        "a -> b  Claims (a alive 1, b alive 1)",
     )
 
 
@@ -145,7 +154,7 @@ def test_indirect_probe() -> None:
     net.lines = net.lines[begin : begin + 6]
     net.assert_lines(
         "a -> b  Probe #3 of b, lost",
-        "a -> b  Claims (a alive 0) + Probe #4 of b, lost",
+        "a -> b  Claims (a alive 1) + Probe #4 of b, lost",
         "a -> c  ProbeRequest #3 of b",
         "c -> b  Probe #5 of b",
         "b -> c  Ack #5",
@@ -165,22 +174,22 @@ def test_suspicion_and_failure() -> None:
         "a -> b  Probe #1 of b",
         "b -> a  Ack #1",
         "b -> c  Probe #2 of c",
-        "b -> c  Claims (b alive 0) + Probe #3 of c",
+        "b -> c  Claims (b alive 1) + Probe #3 of c",
         "b -> a  ProbeRequest #2 of c",
         "a -> c  Probe #4 of c",
         "a -> b  Nack #2",
-        "b -> c  Claims (b alive 0) + Claims (c suspect 0 by b) + Probe #5 of c"
-        " + Claims (c suspect 0 by a, c suspect 0 by b)",
-        "b -> a  Claims (c suspect 0 by a, c suspect 0 by b)",
-        "b -> c  Claims (b alive 0) + Claims (c suspect 0 by a, c suspect 0 by b)",
-        "a -> c  Claims (c suspect 0 by a, c suspect 0 by b)",
-        "a -> b  Claims (c suspect 0 by a, c suspect 0 by b)",
+        "b -> c  Claims (b alive 1) + Claims (c suspect 1 by b) + Probe #5 of c"
+        " + Claims (c suspect 1 by a, c suspect 1 by b)",
+        "b -> a  Claims (c suspect 1 by a, c suspect 1 by b)",
+        "b -> c  Claims (b alive 1) + Claims (c suspect 1 by a, c suspect 1 by b)",
+        "a -> b  Claims (c suspect 1 by a, c suspect 1 by b)",
+        "a -> c  Claims (c suspect 1 by a, c suspect 1 by b)",
     )
     net.until(lambda: len(net.member_events("MemberFailed", "c")) == 2, 5)
     net.lines = [line for line in net.lines if "failed" in line]
     net.assert_lines(
-        "b -> a  Claims (c failed 0 by b, c suspect 0 by a, c suspect 0 by b)",
-        "a -> b  Claims (c failed 0 by a, c suspect 0 by a, c suspect 0 by b)",
+        "b -> a  Claims (c failed 1 by b, c suspect 1 by a, c suspect 1 by b)",
+        "a -> b  Claims (c failed 1 by a, c suspect 1 by a, c suspect 1 by b)",
     )
 
 
@@ -193,15 +202,15 @@ def test_refutation() -> None:
     net.begin()
     net.run(0.02)
     net.assert_lines(
-        "b -> c  Claims (b alive 0) + Claims (c suspect 0 by a, c suspect 0 by b)",
-        "a -> c  Claims (c suspect 0 by a, c suspect 0 by b)",
-        "a -> b  Claims (c suspect 0 by a, c suspect 0 by b)",
-        "c -> b  Claims (c alive 1)",
-        "c -> a  Claims (c alive 1) + Claims (c alive 1)",
-        "b -> c  Probe #1 of c + Claims (c alive 1)",
-        "a -> c  Probe #2 of c + Claims (c alive 1)",
-        "c -> b  Ack #1 + Claims (c alive 1)",
-        "c -> a  Ack #2 + Claims (c alive 1)",
+        "b -> c  Claims (b alive 1) + Claims (c suspect 1 by a, c suspect 1 by b)",
+        "a -> c  Claims (c suspect 1 by a, c suspect 1 by b)",
+        "a -> b  Claims (c suspect 1 by a, c suspect 1 by b)",
+        "c -> a  Claims (c alive 2) + Claims (c alive 2)",
+        "c -> b  Claims (c alive 2)",
+        "a -> c  Probe #1 of c + Claims (c alive 2)",
+        "b -> c  Probe #2 of c + Claims (c alive 2)",
+        "c -> a  Ack #1 + Claims (c alive 2)",
+        "c -> b  Ack #2 + Claims (c alive 2)",
     )
     net.run(0.03)
     assert len(net.member_events("MemberRecovered", "c")) == 2
@@ -215,14 +224,14 @@ def test_leave() -> None:
     net.run(0.01)
     assert net.peers["c"].phase == "left"
     net.assert_lines(
-        "c -> a  Claims (c left 0) + Probe #1 of a + Claims (c left 0)",
-        "c -> b  Claims (c left 0) + Probe #2 of b + Claims (c left 0)",
-        "c -> b  Claims (c left 0)",
-        "c -> a  Claims (c left 0)",
-        "a -> c  Ack #1 + Claims (c left 0)",
-        "b -> c  Ack #2 + Claims (c left 0)",
-        "a -> b  Claims (c left 0)",
-        "b -> a  Claims (c left 0)",
+        "c -> a  Claims (c left 1) + Probe #1 of a + Claims (c left 1)",
+        "c -> b  Claims (c left 1) + Probe #2 of b + Claims (c left 1)",
+        "c -> b  Claims (c left 1)",
+        "c -> a  Claims (c left 1)",
+        "a -> c  Ack #1 + Claims (c left 1)",
+        "b -> c  Ack #2 + Claims (c left 1)",
+        "a -> b  Claims (c left 1)",
+        "b -> a  Claims (c left 1)",
     )
 
 
@@ -234,16 +243,22 @@ def test_restart() -> None:
     net.run(0.1)
     net.assert_lines(
         "b -> a  Join b' alive 0",
-        "a -> b  Claims (a alive 0) + Table ()",
-        "b -> a  Join b' alive 0 + Claims (a alive 0)",
-        "b -> a  AdmissionRequest + Claims (a alive 0)",
-        "a -> b  Table (a alive 0, b' alive 0) + Claims (b' alive 0)",
+        "a -> b  Claims (a alive 1) + Table ()",
+        "b -> a  Join b' alive 0 + Claims (a alive 1)",
+        "b -> a  AdmissionRequest + Claims (a alive 1)",
+        "a -> b  Table (a alive 1, b' alive 0) + Claims (b' alive 0)",
         "a -> b  Admission + Claims (b' alive 0)",
         "a -> b  Claims (b' alive 0)",
-        "a -> b  Claims (b' alive 0)",
-        "b -> a  Probe #1 of a + Claims (a alive 0)",
-        "a -> b  Ack #1 + Claims (b' alive 0)",
-        "a -> b  Claims (b' alive 0)",
+        "b -> a  Claims (a alive 1, b' alive 1)",
+        "a -> b  Claims (b' alive 1)",
+        "b -> a  Probe #1 of a + Claims (a alive 1, b' alive 1)",
+        "b -> a  Claims (a alive 1, b' alive 1)",
+        "a -> b  Ack #1 + Claims (b' alive 1)",
+        "a -> b  Claims (b' alive 1)",
+        "b -> a  Claims (a alive 1, b' alive 1)",
+        "a -> b  Claims (b' alive 1)",
+        "b -> a  Claims (b' alive 1)",
+        "a -> b  Claims (b' alive 1)",
     )
     assert net.member_events("MemberFailed") == []
 
@@ -258,17 +273,17 @@ def test_name_conflict() -> None:
     net.run(0.1)
     net.assert_lines(
         "z -> a  Join b' alive 0",
-        "a -> z  Claims (a alive 0) + Table ()",
-        "z -> a  Join b' alive 0 + Claims (a alive 0)",
-        "z -> a  AdmissionRequest + Claims (a alive 0)",
+        "a -> z  Claims (a alive 1) + Table ()",
+        "z -> a  Join b' alive 0 + Claims (a alive 1)",
+        "z -> a  AdmissionRequest + Claims (a alive 1)",
         "a -> b  Probe #1 of b",
         "a -> b  Claims (b' alive 0)",
-        "a -> z  Claims (b alive 0)",
-        "a -> z  Table (a alive 0, b alive 0)",
-        "a -> z  Join a alive 0",
-        "a -> z  Claims (b alive 0) + Admission",
+        "a -> z  Claims (b alive 1)",
+        "a -> z  Table (a alive 1, b alive 1)",
+        "a -> z  Join a alive 1",
+        "a -> z  Claims (b alive 1) + Admission",
         "z -> a  Claims (b' alive 0) + Table ()",
-        "a -> z  Join a alive 0",
-        "z -> a  Table (a alive 0, b' alive 0) + Claims (a alive 0)",
-        "z -> a  AdmissionRequest + Claims (a alive 0)",
+        "a -> z  Join a alive 1",
+        "z -> a  Table (a alive 1, b' alive 0) + Claims (a alive 1)",
+        "z -> a  AdmissionRequest + Claims (a alive 1)",
     )

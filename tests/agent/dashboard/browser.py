@@ -78,7 +78,7 @@ class Browser:
         for domain in ("Runtime", "Log", "Page"):
             tab.command(f"{domain}.enable")
         tab.set_viewport(width, height, theme)
-        tab.command("Page.navigate", url=url)
+        tab.navigate(url)
         return tab
 
 
@@ -95,6 +95,10 @@ class Tab:
 
     def close(self):
         self.browser.command("Target.closeTarget", targetId=self.target)
+
+    def navigate(self, url):
+        self.command("Security.setIgnoreCertificateErrors", ignore=True)
+        self.command("Page.navigate", url=url)
 
     def set_viewport(self, width, height, theme="light"):
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
@@ -153,11 +157,7 @@ class Tab:
         def hit():
             if (point := self.value(find)) is None:
                 return False
-            x, y = point
-            for kind in ("mousePressed", "mouseReleased"):
-                self.command(
-                    "Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1
-                )
+            self.press_mouse(*point, count=1)
             return self.value("window.isHit")
 
         until(hit, 20)
@@ -167,21 +167,25 @@ class Tab:
         self.value("addEventListener('click', (e) => window.point = [e.clientX, e.clientY], true)")
         self.click(selector, text)
         x, y = self.value("new Promise((done) => setTimeout(done, 150, window.point))")
+        self.press_mouse(x, y, count=2)
+
+    def press_mouse(self, x, y, count):
         for kind in ("mousePressed", "mouseReleased"):
             self.command(
-                "Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=2
+                "Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=count
             )
 
     def write(self, text):
         """Type `text` into the focused element."""
         self.command("Input.insertText", text=text)
 
-    def press(self, key, code=0):
+    def press(self, key, code=0, repeats=0):
+        """Press `key`, and hold it for a number of `repeats`."""
         text = {"text": "\r" if key == "Enter" else key} if key == "Enter" or len(key) == 1 else {}
-        for kind in ("keyDown", "keyUp"):
-            self.command(
-                "Input.dispatchKeyEvent", type=kind, key=key, windowsVirtualKeyCode=code, **text
-            )
+        fields = {"key": key, "windowsVirtualKeyCode": code, **text}
+        for number in range(1 + repeats):
+            self.command("Input.dispatchKeyEvent", type="keyDown", autoRepeat=number > 0, **fields)
+        self.command("Input.dispatchKeyEvent", type="keyUp", **fields)
 
     def screenshot(self, path):
         """Save the viewport as a PNG file."""

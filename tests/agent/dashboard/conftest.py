@@ -24,3 +24,19 @@ def agents(agent_packages):
 
     with ready_agents(["web-1", "web-2", "web-10"]) as agents:
         yield agents
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param("chromium", marks=pytest.mark.needs("chromium")),
+        pytest.param("firefox", marks=pytest.mark.needs("firefox-esr")),
+    ],
+)
+def any_browser(request, agent_packages, tmp_path_factory):
+    from tests.agent.dashboard.browser import browser
+    from tests.agent.dashboard.firefox import firefox
+
+    start = firefox if request.param == "firefox" else browser
+    with start(tmp_path_factory.mktemp("browser")) as running:
+        yield running

@@ -7,7 +7,7 @@ from urllib.parse import urlencode
 import pytest
 import trio
 
-from coterie.agent.http import dashboard as browsing
+from coterie.agent.http import browsing
 from tests.agent.http.served import served
 
 
@@ -77,10 +77,10 @@ async def test_long_value_is_truncated_in_list_and_readable_in_full(fetch):
     (row,) = page["rows"]
     assert (row["text"], row["cut_from"]) == (value[: browsing.MAX_PREVIEW_CHARS], 5002)
     place = page["path"][0]["place"]
-    status, full = await fetch("GET", "/v1/dashboard/text", place=place, start=row["start"])
-    assert (status, full) == (200, {"text": value, "etag": row["etag"]})
+    status, full = await fetch("GET", "/v1/dashboard/data", place=place, key="long")
+    assert (status, full) == (200, {"text": value, "version": row["version"], "entries": 1})
     await fetch("DELETE", "/v1/maps/m/long")
-    assert (await fetch("GET", "/v1/dashboard/text", place=place, start=row["start"]))[0] == 404
+    assert "text" not in (await fetch("GET", "/v1/dashboard/data", place=place, key="long"))[1]
 
 
 async def test_invalid_cursors_and_names_are_rejected(fetch):

@@ -8,25 +8,24 @@ import pytest
 
 from coterie.cli.demo.cluster import block
 from tests.agent.clusters import ready_agents
-from tests.agent.dashboard.browser import field_value, needs_browser, open_new
+from tests.agent.dashboard.browser import field_value, open_new
 from tests.waiting import until
-
-pytestmark = needs_browser
 
 
 @pytest.fixture(scope="module")
-def agent(agent_packages):
+def agent(any_browser):
     with ready_agents(["only"]) as (agent,):
         yield agent
 
 
 @pytest.fixture
-def tab(chromium, agent, console_errors):
-    tab = chromium.open(agent.http)
+def tab(any_browser, agent):
+    any_browser.console_errors.clear()
+    tab = any_browser.open(agent.http)
     tab.wait_for_text("only member", "h1")
     yield tab
     tab.close()
-    assert [error for error in console_errors if "exceptionDetails" in error] == []
+    assert [error for error in any_browser.console_errors if "exceptionDetails" in error] == []
 
 
 def put(agent, *path, value, **query):
@@ -41,6 +40,10 @@ def enter(tab, selector, text):
     tab.click(selector)
     tab.value("document.activeElement.select()")
     tab.write(text)
+
+
+def conflicting_values(tab):
+    return tab.value("[...document.querySelectorAll('.conflict pre')].map((e) => e.innerText)")
 
 
 def focus(tab):
@@ -83,8 +86,7 @@ def test_success_does_not_stand_beside_a_later_edit(tab):
         tab.wait_for_text("put it in double quotes", ".result")
 
 
-def test_edit_at_a_stopped_agent_is_applied_once(tab, agent):
-    open_new(tab, "once", "counter")
+def add_with_unknown_outcome(tab, agent):
     os.kill(agent.pid, signal.SIGSTOP)
     try:
         for _ in range(3):
@@ -95,9 +97,16 @@ def test_edit_at_a_stopped_agent_is_applied_once(tab, agent):
     finally:
         os.kill(agent.pid, signal.SIGCONT)
     until(lambda: not tab.text(".offline"))
+
+
+def test_only_retry_repeats_an_edit_and_every_other_press_is_new(tab, agent):
+    open_new(tab, "once", "counter")
+    add_with_unknown_outcome(tab, agent)
     tab.click(".value-pane button", "Add")
-    tab.wait_for_text("Done", ".result")
-    assert get(agent, "counters", "once") == 1
+    tab.wait_for_text('Done: add 1 to "once"', ".result")
+    tab.click(".unknown button", "Retry")
+    tab.wait_for_text('Done: add 1 to "once"', ".outcome")
+    assert (get(agent, "counters", "once"), tab.text(".unknown")) == (2, "")
 
 
 def test_pane_that_was_opened_without_an_agent_recovers(tab, agent):
@@ -141,20 +150,112 @@ def test_open_entry_follows_changes_and_never_overwrites_them(tab, agent):
     enter(tab, ".entry textarea", "mine")
     put(agent, "maps", "shared", "k", value=3)
     tab.click(".entry button", "Put")
-    tab.wait_for_text("has changed since you opened it", ".result")
+    tab.wait_for_text("The value is now:", ".conflict")
+    assert conflicting_values(tab) == ["3", "mine"]
     assert (get(agent, "maps", "shared", "k"), field_value(tab, ".entry textarea")) == (3, "mine")
+    tab.click(".conflict button", "Discard")
+    tab.wait_for_text("3", ".entry button.value")
 
 
-def test_register_that_has_changed_is_replaced_only_by_a_second_attempt(tab, agent):
-    put(agent, "registers", "contested", value="first")
-    open_new(tab, "contested", "register")
+@pytest.mark.parametrize("kind", ["register", "mvregister"])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_changed_value_is_overwritten_only_by_replace(tab, agent, kind, is_nested):
+    name = f"contested {kind} {is_nested}"
+
+    def write(value):
+        if is_nested:
+            body = json.dumps({"path": ["inner"], kind: value})
+            agent.client.request("POST", "v1", "ormaps", name, body=body)
+        else:
+            put(agent, f"{kind}s", name, value=value)
+
+    def stored():
+        return json.dumps(
+            get(agent, *(("ormaps", name, "inner") if is_nested else (f"{kind}s", name)))
+        )
+
+    start = "x" * 100
+    write(f"{start} first")
+    open_new(tab, name, "ormap" if is_nested else kind)
+    if is_nested:
+        tab.click(".value-pane .values button", "inner")
+    tab.wait_for_text("first", ".value-pane pre")
     enter(tab, ".value-pane textarea", "mine")
-    put(agent, "registers", "contested", value="theirs")
+    write(f"{start} theirs")
     tab.wait_for_text("theirs", ".value-pane pre")
-    for expected in ("has changed", "Done"):
+    for _ in range(3):
         tab.click(".value-pane button", "Set")
-        tab.wait_for_text(expected, ".result")
-    assert get(agent, "registers", "contested") == "mine"
+        until(lambda: tab.text(".conflict") and not tab.text(".result"))
+        assert conflicting_values(tab) == [f'"{start} theirs"', "mine"]
+    write("a third")
+    tab.click(".conflict button", "Replace")
+    tab.wait_for_text("a third", ".conflict")
+    assert "mine" not in stored()
+    tab.click(".conflict button", "Replace")
+    tab.wait_for_text("Done", ".result")
+    assert ("mine" in stored(), tab.text(".conflict")) == (True, "")
+
+
+def test_enter_submits_a_value_of_one_line(tab, agent):
+    open_new(tab, "theme", "register")
+    tab.wait_for_text("is not set", ".value-pane")
+    enter(tab, ".value-pane textarea", "dark")
+    tab.press("Enter", 13)
+    tab.wait_for_text('Done: set "theme"', ".result")
+    assert get(agent, "registers", "theme") == "dark"
+
+
+def test_edit_starts_from_the_shown_value(tab, agent):
+    put(agent, "registers", "edited", value=12)
+    open_new(tab, "edited", "register")
+    tab.click(".value-pane button", "Edit")
+    until(lambda: focus(tab) == "value")
+    tab.write("3")
+    tab.press("Enter", 13)
+    tab.wait_for_text("Done", ".result")
+    assert get(agent, "registers", "edited") == 123
+
+
+def test_register_with_bytes_has_no_form(tab, agent):
+    put(agent, "registers", "binary", value={"base64": "eA==", "$coterie": True})
+    open_new(tab, "binary", "register")
+    tab.wait_for_text("Not editable", ".value-pane")
+    assert not tab.value("document.querySelector('.value-pane form')?.tagName")
+
+
+def test_held_enter_acts_once(tab, agent):
+    open_new(tab, "held", "counter")
+    tab.click(".value-pane [name=amount]")
+    tab.press("Enter", 13, repeats=100)
+    tab.wait_for_text("Done", ".result")
+    assert get(agent, "counters", "held") == 1
+
+
+def test_typed_text_outlasts_an_expiry_and_going_back(tab, agent):
+    agent.client.request("PUT", "v1", "registers", "brief", body='"old"', query={"ttl": "1h"})
+    open_new(tab, "before", "counter")
+    open_new(tab, "brief", "register")
+    tab.wait_for_text("old", ".value-pane pre")
+    enter(tab, ".value-pane textarea", "typed")
+    agent.client.request("PUT", "v1", "registers", "brief", body='"old"', query={"ttl": "0.1s"})
+    tab.wait_for_text("is not set", ".value-pane")
+    tab.value("history.back()")
+    tab.wait_for_text("before", ".value-pane h3")
+    tab.value("history.forward()")
+    tab.wait_for_text("brief", ".value-pane h3")
+    assert field_value(tab, ".value-pane textarea") == "typed"
+    tab.click(".value-pane button", "Set")
+    tab.wait_for_text("has expired or was deleted", ".conflict")
+
+
+def test_deletion_says_so_and_keeps_the_scroll_position(tab, agent):
+    put(agent, "registers", "doomed", value=1)
+    tab.set_viewport(1200, 500)
+    open_new(tab, "doomed", "register")
+    tab.click(".value-pane header button", "Delete")
+    tab.click("dialog button", "Yes")
+    tab.wait_for_text('Deleted "doomed"', "#data")
+    assert tab.value("scrollY") > 200
 
 
 def test_put_asks_before_it_replaces_an_entry(tab, agent):
@@ -163,12 +264,13 @@ def test_put_asks_before_it_replaces_an_entry(tab, agent):
     enter(tab, ".value-pane [name=key]", "k")
     enter(tab, ".value-pane textarea", "new")
     tab.click(".value-pane form button", "Put")
-    tab.wait_for_text('with the value "old"', "dialog")
-    tab.click("dialog button", "Yes")
+    tab.wait_for_text('"old"', ".conflict")
+    assert get(agent, "maps", "existing", "k") == "old"
+    tab.click(".conflict button", "Replace")
     until(lambda: get(agent, "maps", "existing", "k") == "new")
 
 
-def test_question_names_both_types_of_a_name(chromium):
+def test_question_names_both_types_of_a_name(any_browser):
     with ready_agents(["a", "b"]) as (first, second):
         block(first, [second])
         block(second, [first])
@@ -176,7 +278,7 @@ def test_question_names_both_types_of_a_name(chromium):
         put(second, "sets", "twice", value=["x", "y"])
         block(first, [])
         block(second, [])
-        tab = chromium.open(first.http)
+        tab = any_browser.open(first.http)
         tab.wait_for_text("2 entries", ".names")
         tab.click(".names button", "counter")
         tab.click(".value-pane header button", "Delete")
@@ -184,11 +286,11 @@ def test_question_names_both_types_of_a_name(chromium):
         tab.close()
 
 
-def test_dialogs_follow_a_service_and_a_member(chromium):
+def test_dialogs_follow_a_service_and_a_member(any_browser):
     with ready_agents(["a", "b"]) as (first, second):
         service = {"port": 80, "check": {"ttl": "1h", "status": "passing"}}
         put(second, "services", "orders", "o", value=service)
-        tab = chromium.open(first.http, width=390)
+        tab = any_browser.open(first.http, width=390)
         tab.click(".services button", "orders")
         tab.wait_for_text("on b", "dialog")
         put(second, "services", "orders", "o", value=service | {"port": 81})
@@ -279,7 +381,7 @@ def test_outdated_question_is_asked_again(tab, agent):
     assert len(get(agent, "maps", "growing")) == 3
 
 
-def test_retry_of_a_delete_asks_again(tab, agent):
+def test_new_press_after_an_unknown_delete_asks_again(tab, agent):
     put(agent, "maps", "retried", value={"a": 1})
     open_new(tab, "retried", "map")
     tab.click("[aria-label='Delete a']")

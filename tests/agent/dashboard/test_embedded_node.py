@@ -223,7 +223,7 @@ def test_values_that_json_cannot_represent_are_not_editable(editor, node):
     values = {"a": {"hash": b"x"}, "b": {b"key": 1}, "c": {"base64": "eA=="}}
     node.map("accounts").update(values)
     open_name(editor, "quota")
-    editor.wait_for_text("JSON cannot represent", ".value-pane")
+    editor.wait_for_text("Not editable", ".value-pane")
     assert "Edit" not in controls(editor, ".value-pane")
     open_name(editor, "accounts")
     for number, is_editable in enumerate((False, False, True), 1):

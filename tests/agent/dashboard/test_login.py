@@ -12,7 +12,7 @@ import trio
 
 from coterie.agent.access.tokens import generate_token
 from tests.agent.access.certificates import make_ca, make_cert
-from tests.agent.dashboard.browser import needs_browser
+from tests.agent.dashboard.browser import field_value, needs_browser
 from tests.agent.http.served import served
 from tests.waiting import until
 
@@ -56,17 +56,11 @@ def fetch(address, method, target, **headers):
     return response.status, response.headers["set-cookie"], body
 
 
-async def test_cookie_of_0_13_is_expired_and_never_accepted(tokens):
+async def test_token_is_refused_from_other_sites(tokens):
     file, ops, _ = tokens
     async with served(http_tokens=file) as address:
 
         def check():
-            name = f"coterie-token-{address.rpartition(':')[2]}"
-            own_page = {"Cookie": f"{name}={ops}", "Sec_Fetch_Site": "same-origin"}
-            assert fetch(address, "GET", "/v1/members", **own_page)[0] == 401
-            _, cookie, _ = fetch(address, "DELETE", "/v1/login", **own_page)
-            assert cookie.startswith(f'{name}=""; Max-Age=0')
-
             get = partial(fetch, address, "GET", "/v1/members", Authorization=f"Bearer {ops}")
             assert get(Sec_Fetch_Site="same-origin")[0] == 200
             for site in "same-site", "cross-site":
@@ -94,15 +88,14 @@ async def test_only_static_files_are_served_without_token(tokens):
         await trio.to_thread.run_sync(check)
 
 
-@needs_browser
-async def test_login_persists_until_logout_or_revocation(chromium, tokens):
+async def test_login_persists_until_logout_or_revocation(any_browser, tokens):
     """Use a seemingly remote host, to which the browser sends no `Sec-Fetch-Site` over HTTP."""
     file, ops, screen = tokens
     async with served(http_tokens=file) as address:
 
         def check():
             url = f"http://elsewhere.test:{address.rpartition(':')[2]}"
-            tab = chromium.open(url)
+            tab = any_browser.open(url)
             for token, expected in (
                 ("nonsense", "the agent does not know this token"),
                 (screen, "limited to names starting with 'shop/'"),
@@ -113,8 +106,8 @@ async def test_login_persists_until_logout_or_revocation(chromium, tokens):
                 tab.write(token)
                 tab.press("Enter", 13)
                 tab.wait_for_text(expected)
-            assert tab.command("Network.getCookies", urls=[f"{url}/v1/x"])["cookies"] == []
-            second_tab = chromium.open(url)
+            assert tab.value("document.cookie") == ""
+            second_tab = any_browser.open(url)
             second_tab.wait_for_text("agent is the only member", "h1")
             second_tab.click("button", "Log out (ops)")
             second_tab.wait_for_text("This agent requires a token")
@@ -128,6 +121,30 @@ async def test_login_persists_until_logout_or_revocation(chromium, tokens):
             second_tab.wait_for_text("This agent requires a token")
             tab.close()
             second_tab.close()
+
+        await trio.to_thread.run_sync(check)
+
+
+async def test_expired_login_brings_the_form_and_keeps_the_typed_text(any_browser, tokens):
+    file, ops, _ = tokens
+    async with served(http_tokens=file) as address:
+
+        def log_in(tab):
+            tab.click("#token")
+            tab.write(ops)
+            tab.press("Enter", 13)
+
+        def check():
+            tab = any_browser.open(f"http://{address}/#name=n&type=register")
+            log_in(tab)
+            tab.click(".value-pane textarea")
+            tab.write("typed")
+            tab.value("localStorage.clear()")
+            tab.wait_for_text("Your login has ended", ".login")
+            log_in(tab)
+            tab.click(".value-pane textarea")
+            assert field_value(tab, ".value-pane textarea") == "typed"
+            tab.close()
 
         await trio.to_thread.run_sync(check)
 
@@ -173,17 +190,14 @@ http {{
 """
 
 
-@needs_browser
 @pytest.mark.needs("nginx")
-async def test_login_over_tls_behind_a_proxy(chromium, tokens, tmp_path, port):
+async def test_login_over_tls_behind_a_proxy(any_browser, tokens, tmp_path, port):
     file, ops, _ = tokens
     cert = make_cert(make_ca(tmp_path), "server")
 
     def check(proxy):
         until((tmp_path / "pid").exists)
-        tab = chromium.open("about:blank")
-        tab.command("Security.setIgnoreCertificateErrors", ignore=True)
-        tab.command("Page.navigate", url=f"https://127.0.0.1:{port}/coterie/#name=n&type=counter")
+        tab = any_browser.open(f"https://127.0.0.1:{port}/coterie/#name=n&type=counter")
         tab.click("#token")
         tab.write(ops)
         tab.press("Enter", 13)

@@ -9,21 +9,22 @@ from tests.waiting import until
 
 
 @contextmanager
-def lossy_cluster(*names):
-    """Yield agents without disks that store one replica of each shard.
+def lossy_cluster(*names, has_disks=False):
+    """Yield agents, by default without disks, that store one replica of each shard.
 
     The first three are started. With fewer, the survivor of a kill would be a minority, and would
     wait for the shards instead of rebuilding them.
     """
     spawn_agent = demo_cluster.spawn_agent
 
-    def spawn_without_disk(log, *options):
-        at = options.index("--data-dir")
-        return spawn_agent(log, "--copies", "1", *options[: at + 1], ":memory:", *options[at + 2 :])
+    def spawn_with_one_copy(log, *options):
+        at = options.index("--data-dir") + 1
+        data_dir = options[at] if has_disks else ":memory:"
+        return spawn_agent(log, "--copies", "1", *options[:at], data_dir, *options[at + 1 :])
 
     cluster = Cluster(names)
     try:
-        with patch.object(demo_cluster, "spawn_agent", spawn_without_disk):
+        with patch.object(demo_cluster, "spawn_agent", spawn_with_one_copy):
             start(cluster.agents[0])
             for agent in cluster.agents[1:3]:
                 start(agent, cluster.agents[0])

@@ -33,3 +33,14 @@ def test_first_key_copies_no_range_and_later_changes_do_not_show(kind, add, remo
     add(value, "2000 and a half")
     assert len(value) == len(KEYS) - 3
     assert list(keys) == KEYS[3:]
+
+
+def test_reversed_map_is_a_snapshot_too():
+    entries = LWWMap("a")
+    entries.update(dict.fromkeys(KEYS))
+    with mock.patch.object(DeferredCopy, "keys", side_effect=AssertionError):
+        assert next(reversed(entries)) == KEYS[-1]
+    keys = reversed(entries)
+    entries.clear()
+    assert len(entries) == 0
+    assert list(keys) == KEYS[::-1]

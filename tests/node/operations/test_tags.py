@@ -95,6 +95,7 @@ async def test_consecutive_changes_reach_other_members_as_a_single_event() -> No
     ):
         await eventually(lambda: len(a.members()) == len(b.members()) == 2)
         events = b.events()
+        before = next(each.incarnation for each in a.members() if each.name == "a")
         a.tags.update(role="db")
         a.tags["zone"] = "x"
         assert a.tags == {"role": "db", "zone": "x"}
@@ -102,7 +103,7 @@ async def test_consecutive_changes_reach_other_members_as_a_single_event() -> No
             event = await anext(aiter(events))
         assert isinstance(event, MemberUpdated)
         assert dict(event.member.tags) == {"role": "db", "zone": "x"}
-        assert event.member.incarnation == 1
+        assert event.member.incarnation == before + 1
     with pytest.raises(NodeClosed):
         a.tags["zone"] = "y"
 
