@@ -11,6 +11,12 @@ import os
 import socket
 import sys
 import time
+lazy import asyncio
+
+lazy import kinship  # type: ignore[import-not-found,unused-ignore]
+lazy import trio
+
+lazy from coterie import Config, Node
 
 
 def main(product: str, *argv: str) -> None:
@@ -23,8 +29,6 @@ def main(product: str, *argv: str) -> None:
     if product == "coterie":
         run_coterie(name, bind, join, secret)
     elif product == "kinship":
-        import asyncio
-
         asyncio.run(run_kinship(name, resolve_port(bind), join, secret))
     else:
         run_serf(name, resolve_port(bind), join, secret)
@@ -51,10 +55,6 @@ def resolve_port(bind: str) -> str:
 
 
 def run_coterie(name: str, bind: str, join: str, secret: str) -> None:
-    import trio
-
-    from coterie import Config, Node
-
     async def run() -> None:
         node = Node(Config(name=name, bind=bind, join=[join] if join else [], secret=secret))
         events = node.events()
@@ -68,8 +68,6 @@ def run_coterie(name: str, bind: str, join: str, secret: str) -> None:
 
 
 async def run_kinship(name: str, bind: str, join: str, secret: str) -> None:
-    import kinship  # type: ignore[import-not-found,unused-ignore]
-
     names = {"MemberSuspect": "MemberSuspected", "MemberDead": "MemberFailed"}
     keys = [base64.b64decode(secret)]
     seeds = [join] if join else []

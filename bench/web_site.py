@@ -16,6 +16,10 @@ from django.core.wsgi import get_wsgi_application
 from django.http import HttpResponse
 from django.urls import path
 
+lazy import coterie
+lazy from coterie.adapters import HostAgent, use
+lazy from coterie.adapters.limits import STORAGE
+
 urlpatterns: list[object] = []
 
 
@@ -111,10 +115,6 @@ def create_application() -> Any:
         engine = "django.contrib.sessions.backends.cache"
         limits_uri = f"redis+{location}"
     else:
-        import coterie
-        from coterie.adapters import HostAgent, use
-        from coterie.adapters.limits import STORAGE
-
         backend = {"BACKEND": "coterie.adapters.django.CoterieCache"}
         engine = "coterie.adapters.django_sessions"
         limits_uri = STORAGE

@@ -19,6 +19,8 @@ from multiprocessing.connection import Connection
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
+lazy from redis.asyncio import Redis  # type: ignore[import-not-found,unused-ignore]
+
 from coterie import AsyncioNode, BlockingNode, Config
 from coterie.bench.agents import cpu_seconds
 from coterie.bench.measure import Measurement, Progress, summarize
@@ -149,8 +151,6 @@ def coterie_worker(load: Load, settings: dict[str, Any], pipe: Connection) -> No
 
 
 def redis_worker(load: Load, port: int, pipe: Connection) -> None:
-    from redis.asyncio import Redis  # type: ignore[import-not-found,unused-ignore]
-
     client: Any = Redis(port=port, protocol=2)
 
     async def consume() -> None:

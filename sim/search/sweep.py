@@ -20,6 +20,10 @@ from multiprocessing.synchronize import Event
 from time import perf_counter
 from typing import Any
 
+lazy from distributed import CancelledError, Client, LocalCluster, as_completed
+lazy from distributed.comm import get_address_host_port
+lazy from distributed.scheduler import KilledWorker
+
 from coterie.node.platform import MAX_POOL_WORKERS, blocked_signals
 from coterie.sim.canaries import planted
 from coterie.sim.errors import SimError
@@ -190,9 +194,6 @@ def run_on_dask(
         UnreachableError: The cluster is unreachable or stops, or its workers cannot import coterie.
         ModuleNotFoundError: The `dask` extra is not installed.
     """
-    from distributed import CancelledError, as_completed
-    from distributed.scheduler import KilledWorker
-
     with ExitStack() as stack:
         client = _connect(stack, address, jobs)
         try:
@@ -206,9 +207,6 @@ def run_on_dask(
 
 
 def _connect(stack: ExitStack, address: str, jobs: int) -> Any:
-    from distributed import Client, LocalCluster
-    from distributed.comm import get_address_host_port
-
     try:
         target = address
         if address != "local" and not address.startswith("inproc:"):
