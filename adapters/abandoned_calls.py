@@ -5,13 +5,9 @@ cancelled while its thread waits for the node, and the caller saves again. The s
 the node's lock first. A write therefore checks `is_abandoned` once it holds that lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 _check: ContextVar[Callable[[], bool]] = ContextVar("is_abandoned", default=lambda: False)
 
@@ -21,7 +17,7 @@ def is_abandoned() -> bool:
     return _check.get()()
 
 
-def run_abandonable(check: Callable[[], bool], function: Callable[..., T], *arguments: Any) -> T:
+def run_abandonable[T](check: Callable[[], bool], function: Callable[..., T], *arguments: Any) -> T:
     """Call `function`, during which `is_abandoned` returns the result of `check`."""
     token = _check.set(check)
     try:

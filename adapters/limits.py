@@ -21,8 +21,6 @@ also takes the kind of window, "fixed" or "sliding", before the key.
     limits.window        returns the count, the count of the previous window, and the reset time
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from functools import lru_cache

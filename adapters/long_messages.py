@@ -4,8 +4,6 @@ Each chunk is a separate broadcast. Chunks may arrive in any order, interleaved 
 other messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from secrets import token_bytes

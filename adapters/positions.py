@@ -5,11 +5,8 @@ longer expects. A new agent passes on all broadcasts that their senders still re
 takes those after its positions, and notices a loss if the agent skips beyond a position.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
-from typing import TypeVar
 
 from coterie.adapters.host_agent.protocol import monotonic
 
@@ -25,10 +22,9 @@ another cluster or partition, and its retained broadcasts may be days old.
 """
 
 Process = bytes | int
-T = TypeVar("T")
 
 
-def remember(table: dict[Process, T], process: Process, value: T) -> None:
+def remember[T](table: dict[Process, T], process: Process, value: T) -> None:
     """Set the entry of `process`, and keep `table` within `MAX_POSITIONS`."""
     table.pop(process, None)
     table[process] = value

@@ -12,8 +12,6 @@ thread fills. Each broadcast is `[sender, "message", data]`. A large message is 
 broadcasts, which the receiver reassembles.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

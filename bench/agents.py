@@ -6,8 +6,6 @@ costs the agents nothing, and gives the time at which an event happened instead 
 poll.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

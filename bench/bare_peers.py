@@ -5,8 +5,6 @@ This driver has no nodes, disks or packet loss, and every datagram takes the sam
 without a running peer is silent: it sends no ICMP errors.
 """
 
-from __future__ import annotations
-
 import heapq
 import time
 from collections import deque

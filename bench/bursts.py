@@ -5,8 +5,6 @@ busy host does not lengthen it. The clients parse only the framing of a response
 little CPU time from the agent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

@@ -5,8 +5,6 @@ starts just before the signal or request that causes an event. Broadcasts are th
 client times them, so the result includes delivery from the agent to a local application.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import signal
@@ -16,7 +14,6 @@ from dataclasses import replace
 from functools import partial
 from math import ceil
 from threading import Thread
-from typing import TypeVar
 
 from coterie.agent.client import AgentUnreachableError
 from coterie.bench.agents import Agent, Agents, wait_for
@@ -43,7 +40,6 @@ PAUSE_SECONDS = 20.0
 SETTLE_SECONDS = 2.0
 """The cluster counts as settled after this long without a membership event."""
 
-T = TypeVar("T")
 
 Case = Callable[[int, Progress], Iterator[Measurement]]
 """A benchmark case. The first argument is the number of trials."""
@@ -55,7 +51,7 @@ def measure(progress: Progress, *, full: bool = False, only: str = "") -> Iterat
         yield from case(trials if full else 1, progress)
 
 
-def run_trials(
+def run_trials[T](
     trial: Callable[[Agents], T], trials: int, progress: Progress, size: int = SIZE
 ) -> list[T]:
     """Run `trial` repeatedly and return the results. Dead agents are replaced between trials."""

@@ -4,8 +4,6 @@ Simulated work takes no virtual time, so only CPU time can show that an event wo
 member. All members have written, which gives every causal context one entry per member.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager

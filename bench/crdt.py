@@ -7,8 +7,6 @@ encoded.
 A `Prepare` function does the untimed setup, and returns the `Run` function that is timed.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import time

@@ -7,8 +7,6 @@ smaller cluster, which forms by gossip. Every measured event uses the real proto
 `OutcomeError` unless all members end with the right members, services and values.
 """
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -5,8 +5,6 @@ the client's speed nor on other load. Requests arrive on `CONNECTIONS` concurren
 they would on a busy agent.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from http.client import HTTPResponse
 from socket import create_connection, socket

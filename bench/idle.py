@@ -3,8 +3,6 @@
 CPU time covers only the measurement window. A wake-up is counted each time a thread goes to sleep.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -6,11 +6,8 @@ so the measured time is what the library's users would see. Install the librarie
 -e '.[bench]'`; otherwise their columns show "not installed".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from importlib import import_module
-from typing import TypeVar
 
 from coterie.bench.measure import Prepare, Run
 
@@ -111,11 +108,9 @@ class Loro:
         return bytes(self._doc.export(mode))
 
 
-L = TypeVar("L", Pycrdt, Loro)
-T = TypeVar("T")
-
-
-def with_library(library: type[L], action: Callable[[L], T]) -> tuple[str, T | None]:
+def with_library[L: (Pycrdt, Loro), T](
+    library: type[L], action: Callable[[L], T]
+) -> tuple[str, T | None]:
     """Return the library's name and the result of `action` on a new document.
 
     The result is None if the library is not installed.
@@ -127,7 +122,9 @@ def with_library(library: type[L], action: Callable[[L], T]) -> tuple[str, T | N
     return library.NAME, action(library())
 
 
-def library_runs(library: type[L], use: Callable[[L], Run]) -> tuple[str, Prepare | None]:
+def library_runs[L: (Pycrdt, Loro)](
+    library: type[L], use: Callable[[L], Run]
+) -> tuple[str, Prepare | None]:
     """Return the library's name and runs that each use a new document.
 
     The runs are None if the library is not installed.

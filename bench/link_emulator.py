@@ -6,8 +6,6 @@
 stdin with its statistics, and exits when stdin closes, so it cannot outlive its parent.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -4,8 +4,6 @@ Runs of other libraries are interleaved with coterie's in the same process, beca
 shared host varies and both must be measured under the same conditions.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Computes the metrics of the membership benchmark from its samples."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from math import ceil
 from statistics import fmean, median

@@ -3,8 +3,6 @@
 matplotlib is imported only when a plot is drawn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib import import_module
 from itertools import cycle

@@ -4,8 +4,6 @@ The steady size is that of an agent which has just received the data over HTTP. 
 each process's peak, so no short spike is missed.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

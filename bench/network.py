@@ -4,8 +4,6 @@ Every trial builds its own network, runs TCP over it, and then runs the agents o
 is described in docs/explanation/benchmarks.md.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

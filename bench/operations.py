@@ -4,8 +4,6 @@ The calls run in the workers of the site of `coterie bench web`. Each request re
 that the cost of HTTP is negligible. The method is described in docs/explanation/benchmarks.md.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

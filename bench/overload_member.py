@@ -6,8 +6,6 @@ A member prints its address, and then its latest `Mark` at short intervals. If t
 gone, the closed pipe ends the member.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Gives a store the history that many past process starts leave, without running the processes."""
 
-from __future__ import annotations
-
 import base64
 from itertools import pairwise
 from random import Random

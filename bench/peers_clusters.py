@@ -1,7 +1,5 @@
 """Compares coterie clusters with Serf and kinship, using their LAN defaults with encryption on."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Compares requests per CPU second: HTTP with Consul, and gRPC with etcd and an earlier release."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Callable, Iterator, Mapping

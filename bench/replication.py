@@ -4,8 +4,6 @@ The rates come from real processes on loopback, all of which write values of 100
 come from the simulator, in which every member writes once per second.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Measures sharded maps across eight processes, compared with Redis if it is installed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Measures what the history of many past process starts costs a new member and a recycled one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory

@@ -7,8 +7,6 @@ then seeds a cluster, and the results are the ratios of the clusters' CPU times.
 directories. This file then also runs with the modules of that release.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

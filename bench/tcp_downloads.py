@@ -1,7 +1,5 @@
 """TCP downloads between emulated hosts: the baseline for the `network` topic."""
 
-from __future__ import annotations
-
 import selectors
 import socket
 import struct

@@ -4,8 +4,6 @@ The sites run side by side and take turns, because the speed of a shared host va
 described in docs/explanation/benchmarks.md.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack

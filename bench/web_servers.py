@@ -1,7 +1,5 @@
 """Runs the site of `coterie bench web` under gunicorn, and accounts for all of its processes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """The Django site of the topics `web` and `operations`, which gunicorn loads in each worker."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

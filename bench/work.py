@@ -5,8 +5,6 @@ producer and the Redis server. Neither system uses a disk. A Redis worker reads 
 and acknowledges and deletes it in one round trip.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

@@ -1,7 +1,5 @@
 """Finds the applications with embedded nodes that the current user runs on this host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Sends the writes of a command with idempotency keys, so that the user can repeat the command."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ The agent may run another release than the CLI. A field that the agent does not 
 a field that has no label here is printed under its JSON name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 

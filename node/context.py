@@ -3,10 +3,8 @@
 The runtime creates the components, so they see it through a protocol and do not import it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import ParamSpec, Protocol, TypeVar
+from typing import Protocol
 
 from coterie import gossip
 from coterie.node.concurrency.node_lock import NodeLock
@@ -20,9 +18,6 @@ from coterie.node.system import System
 
 POLL_SECONDS = 0.1
 """How often a waiting call rechecks its condition when no datagram arrives."""
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class NodeContext(Protocol):
@@ -57,7 +52,7 @@ class NodeContext(Protocol):
     def active_peer(self) -> gossip.Peer:
         """Return the peer, or raise `NodeClosed` if the node is not running."""
 
-    def apply(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def apply[**P, R](self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call `function` under the lock and perform the peer's effects. Node thread only."""
 
     def now(self) -> int:

@@ -1,7 +1,5 @@
 """Converts between trio's clock, in seconds, and the peer's clock, in nanoseconds."""
 
-from __future__ import annotations
-
 import math
 
 import trio

@@ -1,7 +1,5 @@
 """Stands in for the application of each member: receives its events, and responds to queries."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

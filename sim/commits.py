@@ -1,7 +1,5 @@
 """Writes the records of a process to its disk, and tells the process when they are durable."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from coterie.gossip import Peer, Persist

@@ -18,8 +18,6 @@ only observe. Scenarios act on nodes through `node_handle.py`, and on the networ
 `simulation.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

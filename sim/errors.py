@@ -1,7 +1,5 @@
 """Exceptions raised by the simulator. All derive from `SimError`."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -5,8 +5,6 @@ reports any difference as a violation of `Rule.CONSISTENT_STATE`. The sample nam
 "cardamom-0", are among those that random plans write.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -8,8 +8,6 @@ that update, `purge` removes the tombstones too.
 The module also has the operator commands and faults that are not part of the public `Handle`.
 """
 
-from __future__ import annotations
-
 from itertools import chain
 
 from coterie.crdt import LWWMap

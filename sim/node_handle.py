@@ -4,14 +4,12 @@ Each action is recorded in the trace, and reported to the invariant checkers. Th
 descriptions are part of the trace hash, so their wording cannot change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import astuple
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from coterie.crdt import NamedValues, Replicated
 from coterie.crdt.core.unentered import warns_unless_entered
@@ -42,8 +40,6 @@ from coterie.sim.environment.workers import PlanWorker
 from coterie.sim.errors import SimError
 from coterie.sim.invariants.coordination import HITS_PER_WINDOW, rate_limit_key
 from coterie.sim.sharded_client import ShardedClient
-
-T = TypeVar("T", bound=Replicated)
 
 
 class Handle(NamedValues):
@@ -88,7 +84,7 @@ class Handle(NamedValues):
         """Return the state of each member in this node's view, including the node itself."""
         return {member.name: member.state for member in self._peer().members()}
 
-    def open_value(self, name: str, kind: type[T]) -> T:
+    def open_value[T: Replicated](self, name: str, kind: type[T]) -> T:
         """Return the live replicated value called `name`.
 
         Raises:

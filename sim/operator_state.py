@@ -1,7 +1,5 @@
 """What the simulated operator remembers between the steps of a scenario, including the secrets."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from coterie.crdt.types.shard import Shard

@@ -6,8 +6,6 @@ the common shapes from a list of node names. The order of the names matters: a d
 produces a different partition of the same shape.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from itertools import count
 

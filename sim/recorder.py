@@ -1,7 +1,5 @@
 """Records the events of a run with their causes, and tracks whether the run has had faults."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from coterie.sim.environment.event_queue import SECOND, EventQueue, nanoseconds

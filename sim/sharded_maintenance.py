@@ -5,8 +5,6 @@ checkers verify that members apply erasures, that the replicas still converge, a
 entry is lost or revived.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -4,8 +4,6 @@
 datagram arrives there. The driver handles the arrival itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from coterie.gossip import Address

@@ -1,15 +1,11 @@
 """Locates the replicated values that plan steps modify, by name and by path within a map."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import isnan
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from coterie.crdt import ORMap, Replicated
 from coterie.crdt.core.schema import TYPES
-
-T = TypeVar("T", bound=Replicated)
 
 TYPES_BY_NAME: Mapping[str, type[Replicated]] = {kind.NAME: kind for kind in TYPES.values()}
 """All replicated types, by name."""
@@ -21,7 +17,7 @@ NESTABLE_TYPES = frozenset(kind.NAME for kind in ORMap.INSIDE.values())
 class ValueSource(Protocol):
     """An object that holds named values, such as a node handle or a peer."""
 
-    def open_value(self, name: str, kind: type[T]) -> T:
+    def open_value[T: Replicated](self, name: str, kind: type[T]) -> T:
         """Return the value called `name`."""
 
 
@@ -65,5 +61,5 @@ def values_equal(left: Any, right: Any) -> bool:
             values_equal(left[key], right[key]) for key in left
         )
     if isinstance(left, list | tuple) and isinstance(right, list | tuple):
-        return len(left) == len(right) and all(map(values_equal, left, right))
+        return len(left) == len(right) and all(map(values_equal, left, right, strict=False))
     return False

@@ -5,8 +5,6 @@
 examples in every run.
 """
 
-from __future__ import annotations
-
 import os
 
 from hypothesis import HealthCheck, settings

@@ -1,6 +1,5 @@
 """Plants a bug by replacing a piece of the source of one function, in memory."""
 
-from __future__ import annotations
 import __future__
 
 import inspect

@@ -1,7 +1,5 @@
 """Regenerates the last part of docs/reference/cli.md from the parsers of the command line."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

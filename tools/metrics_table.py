@@ -1,7 +1,5 @@
 """Regenerates the table in docs/reference/metrics.md from the metrics of a temporary node."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from tempfile import TemporaryDirectory

@@ -1,7 +1,5 @@
 """Regenerates the table in docs/reference/settings.md from the fields of `Settings`."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -9,8 +9,6 @@ A connection with any other request gets a thread of its own. That thread stays 
 for as long as such requests follow each other closely, and then returns it to the leader.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import select

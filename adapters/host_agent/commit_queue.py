@@ -1,7 +1,5 @@
 """Holds back the responses to writes until one commit has synced them all."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

@@ -8,8 +8,6 @@ blocks the event loop for a minute. By the clock, the other requests of that loo
 out, although the agent has long since responded. Counted in ticks, the minute is one second.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import threading

@@ -4,8 +4,6 @@ The lock's name has the fingerprint of the worker's `Launch` record. A process r
 that record changes, as it does when Celery drops its privileges.
 """
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -8,8 +8,6 @@ order. The agent therefore keeps the recent entries, and replays them to each wo
 an earlier agent. The worker skips the entries that it already has (see `positions.py`).
 """
 
-from __future__ import annotations
-
 import socket
 from collections import deque
 from collections.abc import Container

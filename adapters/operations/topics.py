@@ -1,7 +1,5 @@
 """Broadcasts the messages of Channels and Socket.IO."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -4,8 +4,6 @@ A Django cache is named after its `LOCATION`. The backends refuse the URL of a R
 password, but data that was stored up to 0.13.0 can have such a name.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from hashlib import blake2b

@@ -5,8 +5,6 @@ point the page's own domain name at that host. The agent's HTTP API and its Cons
 checks in this module to reject such requests.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from functools import lru_cache

@@ -8,8 +8,6 @@ Names and sizes stay visible, and so do values of other types than the maps that
 covers many names passes its items through `redact`.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Any
 

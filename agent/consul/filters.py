@@ -13,8 +13,6 @@ every row.
 Reference: "Filtering" in the Consul HTTP API documentation.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping
 from importlib import import_module

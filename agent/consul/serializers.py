@@ -4,8 +4,6 @@ Every field is one that Consul sends and that some client may depend on. A membe
 Consul calls a node, and its liveness as the node check `serfHealth`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 from uuid import UUID

@@ -3,8 +3,6 @@
 This module requires the `otel` extra.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from threading import Thread

@@ -1,7 +1,5 @@
 """The findings that `coterie doctor` reports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple

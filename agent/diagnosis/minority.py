@@ -1,7 +1,5 @@
 """Tells the doctor and the dashboard whether a member is in a minority."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

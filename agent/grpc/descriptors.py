@@ -6,8 +6,6 @@ support two major versions of protobuf. After changing a `.proto` file, regenera
     cd agent/grpc && protoc --descriptor_set_out=descriptors.binpb *.proto
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

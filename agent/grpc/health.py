@@ -1,7 +1,5 @@
 """Handler for `grpc.health.v1.Health`. The status is SERVING when ``/readyz`` returns 200."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import trio

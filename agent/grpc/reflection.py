@@ -1,7 +1,5 @@
 """Handler for `grpc.reflection.v1.ServerReflection`, which describes the available RPCs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from coterie.agent.grpc.descriptors import POOL, messages, services

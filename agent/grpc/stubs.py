@@ -1,7 +1,5 @@
 """gRPC client stubs for Python applications that need no generated code."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from coterie.agent.grpc.descriptors import method_types, services

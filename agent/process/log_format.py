@@ -1,7 +1,5 @@
 """The agent's log formats (text and JSON), and an in-memory buffer of recent log events."""
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

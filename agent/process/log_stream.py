@@ -5,8 +5,6 @@ paused with Ctrl-S. In the event loop, that would freeze the member at its next 
 other members would declare it failed. A background thread therefore does the writing.
 """
 
-from __future__ import annotations
-
 import io
 import logging
 import select

@@ -1,7 +1,5 @@
 """Reloads the configuration of a running agent on SIGHUP."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import fields, replace

@@ -4,8 +4,6 @@ The agent reports when it is serving, so that `systemctl start` does not return 
 is leaving. It also sends periodic watchdog pings, so that systemd restarts a hung agent.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import logging
 import os

@@ -1,7 +1,5 @@
 """Parses the input of an HTTP/1.1 connection into a queue of requests, with httptools."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from enum import IntEnum, auto

@@ -5,8 +5,6 @@ stream errors (sections 5.1.2 and 8.1.1). The difference matters because a gRPC 
 all its calls over one connection, including those that hold a leadership.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from contextlib import suppress

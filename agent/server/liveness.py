@@ -5,8 +5,6 @@ after two hours. Shorter limits also disconnect a live client that has stopped r
 apply only while a connection holds something.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 from collections.abc import Iterator

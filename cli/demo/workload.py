@@ -6,8 +6,6 @@ arrive. An element is removed only on the agent that added it or after all agent
 and when both sides of a partition write the same key, one write clearly happens later.
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import json
 import re

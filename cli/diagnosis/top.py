@@ -1,7 +1,5 @@
 """The full-screen display of `coterie top`."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import Counter

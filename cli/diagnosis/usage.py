@@ -1,7 +1,5 @@
 """Builds the table of `coterie top`, computing rates from two samples of the members' counters."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The `caches` subcommand: the size and the use of the frameworks' caches."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping
 from typing import Any

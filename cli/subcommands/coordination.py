@@ -1,7 +1,5 @@
 """The `presence`, `owner` and `leader` subcommands."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ Leadership is released only after that. Otherwise, a leftover child process coul
 another member leads.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

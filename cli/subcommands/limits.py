@@ -1,7 +1,5 @@
 """The `limit` subcommand: cluster-wide rate limiting."""
 
-from __future__ import annotations
-
 import argparse
 
 from coterie.cli.subcommands.common import (

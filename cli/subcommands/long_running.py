@@ -5,8 +5,6 @@ report it once and keep retrying. Before the first success, they exit immediatel
 a retry cannot fix, so that configuration mistakes are noticed.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import math

@@ -1,7 +1,5 @@
 """The `event` and `query` subcommands send messages, and `events` and `monitor` stream them."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

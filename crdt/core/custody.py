@@ -4,8 +4,6 @@ A standalone replica holds only its own row. In a cluster, `gossip/counters/heir
 the rows of the processes that have exited.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable
 from typing import NamedTuple
 

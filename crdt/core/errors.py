@@ -1,7 +1,5 @@
 """Exceptions raised by replicated values. An operation that raises leaves the value unchanged."""
 
-from __future__ import annotations
-
 
 class CrdtError(Exception):
     """Base class for CRDT errors.

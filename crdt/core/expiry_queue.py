@@ -5,8 +5,6 @@ never has to be rebuilt. Unlike a `SortedList`, it stays valid if an exception i
 because every modification is a single list operation.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from operator import itemgetter

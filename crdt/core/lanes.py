@@ -17,8 +17,6 @@ A lane also carries an ID for writes to sharded maps, so that restarts do not ad
 causal contexts of the shards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from .context import Dot

@@ -5,17 +5,12 @@ objects. The cache compares contexts by identity, because comparing their dots w
 as the computation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from .context import CausalContext
 
-T = TypeVar("T")
 
-
-class PairCache(Generic[T]):
+class PairCache[T]:
     """Calls `function` once for each pair of contexts. It does not notice a change of a context."""
 
     __slots__ = ("_function", "_results")

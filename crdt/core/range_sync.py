@@ -10,8 +10,6 @@ the write were dropped immediately and the peer then failed, this replica and a 
 have equal contexts but different states.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from operator import itemgetter

@@ -9,8 +9,6 @@ The gaps soon become the same in all contexts. Contexts therefore share a long l
 object, which costs nothing to copy or to compare with itself.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from operator import itemgetter
 from weakref import WeakValueDictionary

@@ -5,8 +5,6 @@ both in the Elias gamma code: a number of n bits follows n - 1 zero bits. Unlike
 is the same on every platform, which keeps simulations reproducible.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import groupby
 

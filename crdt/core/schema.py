@@ -1,7 +1,5 @@
 """The interface through which the kernel, codec and paths use CRDT types without importing them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 

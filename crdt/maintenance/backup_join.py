@@ -11,8 +11,6 @@ treats a dot and its alias as the same write, so deleted entries stay deleted, i
 full and selective restores.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 

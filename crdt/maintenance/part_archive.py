@@ -14,8 +14,6 @@ Each block is one entry of an internal replicated map, with an array of incremen
 decrements. The archive has no names of counters.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

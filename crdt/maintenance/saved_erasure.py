@@ -8,8 +8,6 @@ The erased writes stay in the causal context, so the saved store treats them as 
 the actual removals when a process uses it again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from coterie.crdt.core.codec import encode

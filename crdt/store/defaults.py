@@ -9,8 +9,6 @@ A member that finds a default behind an older tombstone therefore writes the def
 tombstone's timestamp. It then still loses against every value that was written after the delete.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from hashlib import blake2b
 from typing import NamedTuple

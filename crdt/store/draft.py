@@ -4,8 +4,6 @@ A store merges like any kernel (see `Draft` in `core/kernel.py`). In addition, i
 the batches to log, keeps removals apart from live writes, and has a fast path for ordinary writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 

@@ -6,8 +6,6 @@ and it creates a separate context for each leaf. A store saves a compact record 
 instead, unless only a few leaves share the extra context.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -7,8 +7,6 @@ Release 0.4.0 has the opposite fault: when it restores log entries, it includes 
 context. Those records need no repair, because `saved_state.py` treats them as obsolete.
 """
 
-from __future__ import annotations
-
 from coterie.crdt.core.context import CausalContext
 from coterie.crdt.core.fragment import EMPTY_CONTEXT, dot_of, is_seen, union
 

@@ -3,8 +3,6 @@
 The keys of a batch must be sent together, and the log can be truncated while a plan is in use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from itertools import chain, islice
 

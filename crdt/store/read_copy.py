@@ -4,10 +4,6 @@ Decoding 100,000 values takes seconds. Entries are immutable, so copying the ref
 takes only milliseconds. The copy has the state of one moment, and any thread can decode it.
 """
 
-from __future__ import annotations
-
-from typing import TypeVar
-
 from coterie.crdt.core.clock import HybridClock
 from coterie.crdt.core.expiry import ExpiryIndex
 from coterie.crdt.core.kernel import Kernel
@@ -15,8 +11,6 @@ from coterie.crdt.core.key_index import KeyIndex
 from coterie.crdt.core.keys import after_prefix
 from coterie.crdt.core.schema import TYPES
 from coterie.crdt.types.replicated import Replicated
-
-T = TypeVar("T", bound=Replicated)
 
 MAX_DIRECT_READ_LEAVES = 1000
 """A read of at most this many leaves needs no copy. Takes up to 50 ms."""
@@ -54,7 +48,7 @@ def is_large(kernel: Kernel, prefix: bytes) -> bool:
     return len(kernel.entries) > limit and kernel.count(prefix) > limit
 
 
-def copy_if_large(value: T, key_prefix: bytes = b"") -> T | None:
+def copy_if_large[T: Replicated](value: T, key_prefix: bytes = b"") -> T | None:
     """Return a copy of the leaves of `value` under `key_prefix`, or None if a read visits few."""
     prefix = value._prefix + key_prefix
     if not is_large(value._kernel, prefix):

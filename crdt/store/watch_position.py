@@ -9,8 +9,6 @@ The fingerprint has the form of a dot that no store has. If the check fails, the
 lacks a dot, and the watch starts with a snapshot.
 """
 
-from __future__ import annotations
-
 from coterie.crdt.core.context import CausalContext, Dot
 
 MAX_POSITION_GAPS = 256

@@ -1,9 +1,6 @@
 """Typed accessors for named values, shared by all classes that hold a store."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
-from typing import TypeVar
 
 from .bounded_counter import BoundedCounter
 from .ewflag import EWFlag
@@ -15,8 +12,6 @@ from .orset import ORSet
 from .pncounter import PNCounter
 from .replicated import Replicated
 
-T = TypeVar("T", bound=Replicated)
-
 
 class NamedValues(ABC):
     """A collection of named CRDTs. A value is created by its first update.
@@ -26,7 +21,7 @@ class NamedValues(ABC):
     """
 
     @abstractmethod
-    def open_value(self, name: str, kind: type[T]) -> T:
+    def open_value[T: Replicated](self, name: str, kind: type[T]) -> T:
         """Return a live view of the value called `name`, which has the type `kind`."""
 
     def counter(self, name: str) -> PNCounter:

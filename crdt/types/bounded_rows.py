@@ -5,8 +5,6 @@ for them, so each such loan poses as a transfer of 0, with its details in the re
 `gossip/counters/old_loans.py` explains those details, and converts the loans.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import NamedTuple

@@ -4,8 +4,6 @@ All types share the merge, `Kernel.join` in `crdt/core/kernel.py`, to which this
 rule that the flag is enabled while any write survives.
 """
 
-from __future__ import annotations
-
 from coterie.crdt.core.errors import CrdtError
 from coterie.crdt.core.fragment import Payload
 from coterie.crdt.core.mutation_lock import value_mutator

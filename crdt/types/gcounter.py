@@ -7,8 +7,6 @@ All types share the merge, `Kernel.join` in `crdt/core/kernel.py`, to which this
 rule that a read sums the greatest total of each part.
 """
 
-from __future__ import annotations
-
 from coterie.crdt.core.errors import CrdtError
 from coterie.crdt.core.fragment import Entry, Payload
 from coterie.crdt.core.mutation_lock import value_mutator

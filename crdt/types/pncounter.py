@@ -20,8 +20,6 @@ Reference: Baquero, Almeida, Lerche, "The problem with embedded CRDT counters an
 (2016).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from coterie.crdt.core.errors import CrdtError, OutOfRange

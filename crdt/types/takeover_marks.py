@@ -12,8 +12,6 @@ Marks are no longer written, but stored marks are still honored:
 * A reset drops the marks, because the same change also resets the parts of the new owners.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

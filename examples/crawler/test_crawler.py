@@ -1,7 +1,5 @@
 """Crawls a site while workers crash and the network splits. Run with: pytest examples/crawler"""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial

@@ -5,8 +5,6 @@ counter of free seats, which diverges during a partition. `CarefulDesk` uses a b
 sells only the seats that it holds the rights to.
 """
 
-from __future__ import annotations
-
 import trio
 
 from coterie.crdt import InsufficientRights

@@ -4,8 +4,6 @@ coterie provides the `simulated_cluster` fixture. The same scenario runs against
 and the naive desk is expected to fail. To try other patterns of packet loss, add --sim-seed 0:100.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

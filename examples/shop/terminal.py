@@ -3,8 +3,6 @@
 Run its tests with: pytest examples/shop
 """
 
-from __future__ import annotations
-
 from datetime import UTC, date, datetime
 from typing import Any
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """Takes a terminal offline for three weeks, in virtual time. Run with: pytest examples/shop"""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

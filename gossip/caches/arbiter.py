@@ -15,8 +15,6 @@ request has the total instead of the increment, so the caller can store the same
 knowing whether the arbiter did.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """A priority queue for many keys that have few distinct priorities."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A single high-water mark is not enough. A clock that is briefly a day ahead woul
 the future, and the member would reject all hits for a day after the clock is corrected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

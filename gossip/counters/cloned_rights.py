@@ -4,8 +4,6 @@ The clone writes a will for each replica that it has inherited, and `rights.py` 
 It skips the replicas that are on loan, because a new will would erase the name of the lender.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from coterie.crdt import BoundedCounter

@@ -15,8 +15,6 @@ This module mirrors the records in `LaneWriter.erased`, by lane and part. Adding
 pending work schedules a call of `run_pending`.
 """
 
-from __future__ import annotations
-
 from coterie.crdt import CausalContext
 from coterie.crdt.core.lanes import SEPARATOR, lane_of
 from coterie.crdt.maintenance.erasure import ERASED_PARTS, parse_totals, restore_tombstone

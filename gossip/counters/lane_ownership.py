@@ -11,8 +11,6 @@ or taken over. It increments in only one of them, the current lane (`writer.lane
 changes the current lane.
 """
 
-from __future__ import annotations
-
 from itertools import count, islice
 from typing import NamedTuple
 

@@ -36,8 +36,6 @@ module decides who gets which lane, which is policy and affects only space:
   of a parked lane. Only that acceptor takes over a parked lane, so takeovers rarely compete.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from enum import Enum, auto

@@ -3,8 +3,6 @@
 The usual causes are a different cluster secret, traffic from other programs, and corruption.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import NamedTuple
 

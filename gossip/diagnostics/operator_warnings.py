@@ -1,7 +1,5 @@
 """Emits rate-limited warnings about problems an operator can fix."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from coterie.gossip.effects import OperatorWarning, WarningKind

@@ -1,7 +1,5 @@
 """Rotates the X25519 key from which a member's session keys are derived."""
 
-from __future__ import annotations
-
 from coterie.gossip.encryption.secure_channel import SecureChannel
 from coterie.gossip.member import encode_session_key, public_key
 from coterie.gossip.peer_context import PeerContext

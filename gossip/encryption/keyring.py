@@ -11,8 +11,6 @@ the intersection of the members, and the secrets of the higher version. The merg
 closed.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Any, NamedTuple
 

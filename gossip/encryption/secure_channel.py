@@ -13,8 +13,6 @@ secrets. Any other secret is assumed to belong to a different cluster, and start
 previous keyring is retained for one day, in case the configuration is reverted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

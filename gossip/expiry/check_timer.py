@@ -1,7 +1,5 @@
 """The timer and the delays with which a member works through the deadlines of names."""
 
-from __future__ import annotations
-
 from coterie.gossip.support.timers import Action, TimerScope
 from coterie.gossip.timing import MILLISECOND, SECOND
 

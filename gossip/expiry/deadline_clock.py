@@ -7,8 +7,6 @@ If this process set a deadline while its clock was an hour behind, the deadline 
 Once the clock has been set right, `correction` returns that hour.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from coterie.crdt import Store

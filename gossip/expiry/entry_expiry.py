@@ -27,8 +27,6 @@ Expiry times are on the cluster's wall clock, whereas `now` is on the monotonic 
 `store.expiries.deadlines` has the next expiry time of each key.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple

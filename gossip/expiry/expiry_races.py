@@ -9,8 +9,6 @@ previous deadline, so `expire` has nothing to do, and must not fail the applicat
 Local updates are identified here by the counters of their dots.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from itertools import chain
 

@@ -1,7 +1,5 @@
 """A priority queue for the names that wait to be hidden or removed."""
 
-from __future__ import annotations
-
 from sortedcontainers import SortedList
 
 from .check_timer import MAX_CHECK_INTERVAL_NS

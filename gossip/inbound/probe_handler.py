@@ -4,8 +4,6 @@ Both messages carry hashes of the sender's data and member table, and a hash tha
 anti-entropy. Network coordinates and clock readings are piggybacked on them as `Position` messages.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from coterie.gossip.clock.cluster_clock import ClusterClock, Reading

@@ -9,8 +9,6 @@ relay. The relay keeps no state: the requester retries.
 A datagram may come from the author of its message, or from the relay.
 """
 
-from __future__ import annotations
-
 from coterie.gossip.member import Origin
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.replication.replication import Replication

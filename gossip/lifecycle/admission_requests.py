@@ -7,8 +7,6 @@ Two members may be unable to reach each other although both are healthy. After a
 the next request therefore also goes through a relay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from hashlib import blake2b

@@ -6,8 +6,6 @@ it has proof that it has that cluster's data. The proof is committed together wi
 its source may be gone after a restart.
 """
 
-from __future__ import annotations
-
 from coterie.crdt import CausalContext, Store
 from coterie.gossip.persistence import Persistence
 

@@ -9,8 +9,6 @@ A leaver with a disk may therefore not learn that all members have its data. Its
 (`FinalWrites.hand_off`) then lets the other members find that out themselves.
 """
 
-from __future__ import annotations
-
 from coterie.crdt import CausalContext
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.replication.replication import Replication

@@ -6,8 +6,6 @@ leave for an unreachable member, and then report data loss. The checks therefore
 the updates, and ignore the internal keys.
 """
 
-from __future__ import annotations
-
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.core.context import MAX_COUNTER
 from coterie.crdt.store.formats import INTERNAL_KEY_PREFIX

@@ -8,8 +8,6 @@ gossiped `Claims`, or in a table sync that starts with `Buckets`.
 These messages also reveal a process with this member's name, or a clone with its identity key.
 """
 
-from __future__ import annotations
-
 from coterie.gossip.member import LEFT, MAX_MEMBERS, Address, Claim, Origin, Recipient, is_clone
 from coterie.gossip.members.address_discovery import AddressDiscovery
 from coterie.gossip.members.reconnect import Reconnect

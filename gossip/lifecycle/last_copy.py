@@ -11,8 +11,6 @@ be leaving too, or may have restarted during the outage. Only the response of a 
 does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from coterie.crdt import CausalContext

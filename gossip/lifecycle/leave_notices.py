@@ -7,8 +7,6 @@ An ack from a member that is also leaving does not count. Otherwise, when most o
 at the same time, the remaining members might never be notified.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from coterie.gossip.member import Claim

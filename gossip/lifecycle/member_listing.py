@@ -7,8 +7,6 @@ rounds in a row, but only for a few rounds after the last round that added many 
 processes that started later do not count, because a mass start can add many of them in every round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from .admission_requests import MAX_REQUIRED_ADMISSIONS

@@ -15,8 +15,6 @@ A missing member is forgotten after `Timing.reap_after`. The time that has passe
 on the disk. Otherwise, workers that restart every hour would wait for a lost host forever.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection
 from functools import partial

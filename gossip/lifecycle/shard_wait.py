@@ -4,8 +4,6 @@ The rebalancer moves the shards of a leaving member. This module decides only wh
 not finished in the usual time.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from coterie.gossip.member import Claim, State

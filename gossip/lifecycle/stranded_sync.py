@@ -9,8 +9,6 @@ The member therefore keeps the writes that it has, as it would after a sync with
 The missing updates do not count as seen, so a repeated restore or a returning source delivers them.
 """
 
-from __future__ import annotations
-
 from coterie.crdt import Store
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.replication.replication import Replication

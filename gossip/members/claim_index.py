@@ -1,7 +1,5 @@
 """Finds the claims of the member table by an ID other than the name, without a scan."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from coterie.gossip.member import Claim

@@ -12,8 +12,6 @@ But the requests of `seed_watch.py` use up the errors of such a host. As long as
 arriving once a second, there is no outage, and the host's earlier errors remain valid.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -9,8 +9,6 @@ Reference: SWIM, section 4.1. The separate gossip interval comes from memberlist
 specific to coterie.
 """
 
-from __future__ import annotations
-
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND
 

@@ -15,8 +15,6 @@ timer, and `_on_outcome` at the end. The outcome is `WORKING` once a test is ans
 most controls but no tests are answered, and otherwise `UNKNOWN`.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import NamedTuple
 

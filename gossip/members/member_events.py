@@ -4,8 +4,6 @@ A restarted member has a new epoch, and therefore joins again. A claim contains 
 a hash of large tags, which are fetched later.
 """
 
-from __future__ import annotations
-
 from coterie.gossip.effects import (
     MemberEvent,
     MemberFailed,

@@ -1,7 +1,5 @@
 """Counts and reports processes that use the local member's name or key."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from coterie.gossip.member import Address

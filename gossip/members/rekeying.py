@@ -10,8 +10,6 @@ does so, and returns the local extensions with the new public key. Shortly after
 hook returns the extensions unchanged.
 """
 
-from __future__ import annotations
-
 from coterie.gossip.member import Claim, State, public_key
 
 MAX_INCARNATIONS_PER_KEY = 8

@@ -4,8 +4,6 @@ A rename has no message of its own. The process announces its unchanged identity
 name, with the next epoch. A restart under another name has the same key too, but a distant epoch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from coterie.gossip.member import Claim

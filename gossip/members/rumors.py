@@ -8,8 +8,6 @@ number of times.
 Reference: SWIM, section 4.1 (infection-style dissemination).
 """
 
-from __future__ import annotations
-
 from itertools import chain, islice
 
 from coterie.gossip.support.hooks import PendingWork

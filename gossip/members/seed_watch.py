@@ -11,8 +11,6 @@ waits. One member therefore sends beacons to a single seed. The new process cann
 keeps waiting while they arrive.
 """
 
-from __future__ import annotations
-
 from heapq import nsmallest
 
 from coterie.crdt import Store

@@ -6,8 +6,6 @@ time. Members are assigned to buckets by a hash of the name, so that a differenc
 down to a few buckets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import reduce
 from hashlib import blake2b

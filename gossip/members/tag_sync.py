@@ -10,8 +10,6 @@ about new tags at about the same time, so the first request is delayed by a rand
 with the cluster size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from coterie.gossip.member import MAX_TAGS, MAX_TAGS_BYTES, State, TagPairs, tags_fit

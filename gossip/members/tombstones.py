@@ -1,7 +1,5 @@
 """Tombstones for reaped members, which prevent stale claims from resurrecting them."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from coterie.gossip.member import Claim, is_clone

@@ -38,8 +38,6 @@ bounded.
 A running process may raise its epoch, so only its random replica ID identifies an origin.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Collection
 from typing import Any, NamedTuple, cast

@@ -13,8 +13,6 @@ datagrams. A slow receiver thus slows down the origin, for up to `BURST_ACK_TIME
 losing events.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple

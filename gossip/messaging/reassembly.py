@@ -1,7 +1,5 @@
 """Reassembles large events from their parts, which must already be in order."""
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 

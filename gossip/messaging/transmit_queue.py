@@ -5,8 +5,6 @@ times. Unlike claims, events never replace each other. A full queue drops the mo
 event, which has spread furthest. Members that miss the event recover it through gap repair.
 """
 
-from __future__ import annotations
-
 from sortedcontainers import SortedDict
 
 MAX_QUEUED_EVENTS = 512

@@ -6,8 +6,6 @@ that have not received it since the last significant change, and on at most a qu
 Acks can be lost, so the coordinate is periodically resent to every member.
 """
 
-from __future__ import annotations
-
 from math import dist, hypot
 
 from coterie.gossip.clock.cluster_clock import Reading

@@ -11,8 +11,6 @@ probes its peers in its own random order, reshuffles after each pass, and insert
 random positions. A member may thus be probed several times in a round and not at all in the next.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from functools import lru_cache
 from hashlib import blake2b

@@ -5,8 +5,6 @@ context instead. If that hash differs here, the response acknowledges nothing, a
 repeats the request with a list.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple

@@ -5,8 +5,6 @@ had seen. That context is redundant once the store's context covers it. After th
 key may have one, so the work is done in slices.
 """
 
-from __future__ import annotations
-
 from coterie.crdt import Store
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND

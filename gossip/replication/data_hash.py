@@ -13,8 +13,6 @@ log. If B then crashes, it returns with the deleted value. B therefore omits its
 the commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import Protocol

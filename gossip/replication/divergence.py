@@ -4,8 +4,6 @@ Only corruption or a bug can cause this to last. A pull would find nothing to se
 compares causal contexts. The repair is therefore a range sync, which compares the values.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from coterie.crdt import Store

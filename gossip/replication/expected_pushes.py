@@ -10,8 +10,6 @@ Update 9 is expected for a limited time, and `PullClient` postpones a pull that 
 expected updates.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from coterie.crdt import CausalContext, Store

@@ -6,8 +6,6 @@ A new member would therefore collect the tombstones at once, and accept the put.
 directory are covered by `absences.py` instead.
 """
 
-from __future__ import annotations
-
 from coterie.crdt import Store
 from coterie.crdt.core.values import Value
 from coterie.gossip.clock.cluster_clock import ClusterClock

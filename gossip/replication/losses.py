@@ -6,8 +6,6 @@ of its shards. They record the loss in an internal map, so that every member rep
 if the witnesses have been replaced since.
 """
 
-from __future__ import annotations
-
 from coterie.crdt import Store
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.replication.absences import is_publisher

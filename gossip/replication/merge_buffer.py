@@ -1,7 +1,5 @@
 """Merges received fragments, and buffers those that have overtaken an update they depend on."""
 
-from __future__ import annotations
-
 from collections import deque
 from enum import Enum, auto
 from typing import NamedTuple

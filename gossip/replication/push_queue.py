@@ -4,8 +4,6 @@ A push sends the current state of its keys, so the queue holds no values, only e
 unsent dots. The keys of a batch leave the queue together, because readers must see them atomically.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from coterie.crdt import Store

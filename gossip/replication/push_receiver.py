@@ -5,8 +5,6 @@ context is sent as a `Delta` instead, and merged like the response to a pull. Pu
 duplicated or reordered, and pulls fetch whatever they fail to deliver.
 """
 
-from __future__ import annotations
-
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.core.fragment import Fragment, covered_dots
 from coterie.gossip.member import Claim, replica_name

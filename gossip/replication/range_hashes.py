@@ -1,7 +1,5 @@
 """Hashes consecutive key ranges in slices, so that a large store does not stall the member."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from coterie.crdt import Store

@@ -10,8 +10,6 @@ running member. In a large cluster, however, most members write once, for exampl
 The first member therefore also creates a baseline when most writers in its context have gone quiet.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from math import isqrt
 

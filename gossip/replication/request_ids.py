@@ -4,8 +4,6 @@ A small request triggers a large response, so a replayed request could be used f
 Each request therefore has a higher number than its sender's previous one, and is served only once.
 """
 
-from __future__ import annotations
-
 from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
 

@@ -4,8 +4,6 @@ A push skips a congested member, and a pull returns the newest updates last. Wit
 a starting member would receive a new write only at the end of its download.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from coterie.crdt import CausalContext, Store

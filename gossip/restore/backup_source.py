@@ -16,8 +16,6 @@ alone do not reveal it. A backup therefore also has a manifest, which lists the 
 the epoch of each member that was running.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple

@@ -6,8 +6,6 @@ has the replicas of the backup, and `ahead` has the replicas of which the backup
 this member lacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from coterie.gossip.member import Claim

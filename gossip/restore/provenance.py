@@ -24,8 +24,6 @@ data, as T has P's data.
 (1) Except if this restore uses `take_rights` too, with another backup of the lost cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 

@@ -16,8 +16,6 @@ The merge removes an entry that the backup's cluster had seen and deleted. If th
 cluster, the restore may need permission (`provenance.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

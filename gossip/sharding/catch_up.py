@@ -17,8 +17,6 @@ became complete without any report is therefore unverified, and becomes incomple
 shard turns out to exist elsewhere.
 """
 
-from __future__ import annotations
-
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 

@@ -13,8 +13,6 @@ hash of a key if only one entry is meant.
 `node/erasure/sharded.py` coordinates the members.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from hashlib import blake2b
 from typing import NamedTuple

@@ -9,8 +9,6 @@ members, hosts or zones. Otherwise, members that stop in turn would move all dat
 Such a replica is retained in the data directory instead (`replicas.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from coterie.gossip.member import LEFT, has_disk

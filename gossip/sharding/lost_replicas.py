@@ -5,8 +5,6 @@ If no such replica turns up, another member rebuilds the shard by declaring its 
 complete, even if that is empty (`catch_up.py`). Only then is the loss reported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from coterie.gossip.member import LEFT, has_disk

@@ -11,8 +11,6 @@ a removed name again if the member has written to the map since the erasure bega
 has left newer entries in its replicas. The same holds for a map that is created during the erasure.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress

@@ -11,8 +11,6 @@ records of 90 -> 120 and 120 -> 130, both for other operations, the increment ca
 first record is missing, the write at 120 may have been the increment itself.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, NamedTuple

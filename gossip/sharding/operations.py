@@ -1,7 +1,5 @@
 """The atomic operations of sharded maps, which read an entry and write it in one step."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Any, NamedTuple
 

@@ -22,8 +22,6 @@ it is a preferred holder, may use this much of its limits:
 | They do not fit                                                     | `PARTIAL_FILL`   |
 """
 
-from __future__ import annotations
-
 import math
 
 from coterie.crdt import Store

@@ -9,8 +9,6 @@ Its members hand off their replicas, so every shard still has two, but both are 
 counted as sufficient, B would become ready without any data, and losing A would lose every entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from operator import attrgetter
 from typing import NamedTuple

@@ -13,8 +13,6 @@ have all the data, so both would confirm, and both would drop it. A report there
 nothing if its sender is handing off the shard too (`HANDING_OFF`).
 """
 
-from __future__ import annotations
-
 from .comparison import COMPLETE, HANDING_OFF, HAS_ALL, HAS_MORE
 from .leave_progress import LeaveProgress
 from .placement import Placement

@@ -14,8 +14,6 @@ has matched the other holders, or while it waits for a repair.
 A `Match` remains valid until the replica changes, or the members that `_match_key` identifies do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The entries of all sharded maps are divided into `SHARDS` shards by a hash of th
 key. A simulator plan can lower that number, so the protocol reads it from this module at run time.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 SHARDS = 1024

@@ -7,8 +7,6 @@ write that they have already seen stays deleted, even after its tombstone has be
 `node/backup/sharded_backup.py` and `sharded_restore.py` decide which requests to send.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -26,7 +24,6 @@ from .transfers import MAX_TRANSFER_NS, ShardParts, encode_parts, parse_fetched,
 from .write_messages import parse_confirmation
 
 T = TypeVar("T")
-R = TypeVar("R")
 
 Callback = Callable[[T | None], None]
 """Receives the result of a request, or None if the member did not respond."""
@@ -123,7 +120,7 @@ class SnapshotRequests:
         request = [RequestType.REPLICATE, shard_id, EMPTY_LEAF]
         self._send(name, request, parse_confirmation, lambda _: True, on_done, now)
 
-    def _send(
+    def _send[R, T](
         self,
         name: str,
         request: list[Any],

@@ -1,7 +1,5 @@
 """Ranks shard transfers by the risk of losing the shard if the leaving members are killed."""
 
-from __future__ import annotations
-
 from enum import IntEnum, auto
 
 from coterie.gossip.member import has_disk

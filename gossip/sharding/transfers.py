@@ -8,8 +8,6 @@ every round repeated the same request first, one such shard would block all othe
 member would lose them. Failed moves therefore go last, in smaller and smaller requests.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial

@@ -13,8 +13,6 @@ a member without that record, so the request has a fence. An executor that lacks
 write since the fence responds with `UNCERTAIN`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -5,8 +5,6 @@ A process that crashes, or stops without a successor, cannot pass on its writer 
 ID once, and needs a few bits for its counter in each shard. No information is lost.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterable
 

@@ -1,7 +1,5 @@
 """Finds out when every member has seen a write, and has sent what it wrote before seeing it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from coterie.crdt import CausalContext, Store

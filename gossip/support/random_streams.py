@@ -4,8 +4,6 @@ All streams derive from the single `Random` that a peer is given. Adding a compo
 one component, does not affect any other stream, so saved simulation seeds remain useful.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from random import Random
 

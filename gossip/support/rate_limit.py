@@ -1,7 +1,5 @@
 """Rate limits on expensive requests from other members, and on this member's refutations."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from coterie.gossip.timing import SECOND

@@ -14,8 +14,6 @@ are therefore limited by the earlier updates since the member was last idle. Wit
 before each wakeup, the first wakeup gets no extra slice, and each later wakeup gets 50.
 """
 
-from __future__ import annotations
-
 from coterie.crdt import Store
 from coterie.gossip.timing import SECOND
 

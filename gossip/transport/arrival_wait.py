@@ -1,7 +1,5 @@
 """Lets a requester wait for data that is arriving, without waiting forever for unrelated data."""
 
-from __future__ import annotations
-
 from .transport import Transport
 
 

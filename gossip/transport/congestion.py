@@ -11,8 +11,6 @@ same rule adapts the rate to a receiver that is short of CPU time.
 References: RFC 9002, section 7; RFC 6817 (LEDBAT); RFC 4015 (undoing a needless reduction).
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from coterie.gossip.timing import MILLISECOND, SECOND

@@ -8,8 +8,6 @@ has been acknowledged quickly, and only until a datagram is lost. Only data caus
 Reference: RFC 8899 (packetization layer path MTU discovery).
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from ipaddress import ip_address
 

@@ -17,8 +17,6 @@ Most acks then travel with data in the other direction, or cover several datagra
 References: RFC 9002, sections 5 and 6; RFC 8985 (RACK).
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from functools import partial

@@ -3,8 +3,6 @@
 Decoding rejects a claim that its subject did not sign.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Validators for message fields. Every field is validated before the protocol sees it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any

@@ -4,8 +4,6 @@ The bounds are sorted, so adjacent bounds usually differ only in their last byte
 as the length of the prefix it shares with its predecessor, followed by the remaining bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgpack

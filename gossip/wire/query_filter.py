@@ -7,8 +7,6 @@ could stall every member for a quarter of a second. Regular expressions are not 
 `(a+)+$` against thirty letters would hang the whole cluster.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple

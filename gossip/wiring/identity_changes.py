@@ -7,8 +7,6 @@ up the rights that came with the copied data directory. Otherwise both processes
 same rights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from coterie.gossip.coordination.services import ServiceCatalog

@@ -9,8 +9,6 @@ should exist. It makes a partial backup, which has the local replicas, even inco
 complete replicas that respond.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Collection
 from functools import partial
 from itertools import islice
@@ -141,7 +139,7 @@ class SnapshotReader:
                 remedy=SKIP_SHARDED_HINT,
             )
 
-    async def chunks(self) -> AsyncGenerator[bytes, None]:
+    async def chunks(self) -> AsyncGenerator[bytes]:
         """Yield the encoded snapshots."""
         clock = self._calls.active_peer().store.clock
         contexts = (sources[0].seen for sources in self._sources.values() if sources)

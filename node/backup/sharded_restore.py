@@ -9,8 +9,6 @@ replicated store (`shard_names`). Release 0.3.0 registered no names, so a backup
 maps.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import aclosing, suppress
 from functools import partial
@@ -168,7 +166,7 @@ class ShardRestore:
 
     async def _plans(
         self, provenance: Provenance, tally: Tally
-    ) -> AsyncGenerator[tuple[int, ShardPlan], None]:
+    ) -> AsyncGenerator[tuple[int, ShardPlan]]:
         """Read the live shards one by one, and yield the plan for each."""
         if not self._positions:
             return

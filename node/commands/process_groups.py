@@ -1,7 +1,5 @@
 """Terminates the process group of a command, which has all processes that the command started."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 

@@ -4,18 +4,14 @@ The pool has its own module, because importing `ThreadPoolExecutor` fails once t
 begun to exit, and a process may still import `threads.py` then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class IsolatedExecutor(ThreadPoolExecutor):
     """An executor whose threads start in an empty context on every Python build."""
 
-    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         return Context().run(super().submit, function, *args, **kwargs)

@@ -6,8 +6,6 @@ therefore sets the survivors of a full collection aside, and the next collection
 objects.
 """
 
-from __future__ import annotations
-
 import gc
 
 from coterie.node.concurrency.real_clock import monotonic

@@ -6,12 +6,9 @@ lacks its initial data. `retry_while_starting` repeats such a call in a thread t
 Clients of an agent use this module too, so it imports neither trio nor the protocol.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from coterie.node.errors import NodeError
 
@@ -26,8 +23,6 @@ WAIT_REMEDY = (
     "repeat the call when the node is ready (`wait_ready`, or `coterie wait ready`); to found a"
     " new cluster instead, start with `bootstrap = true` and without `min_members`"
 )
-
-T = TypeVar("T")
 
 
 class InitialDataMissing(NodeError):  # noqa: N818  (names a state)
@@ -65,7 +60,7 @@ def may_block() -> bool:
     return True
 
 
-def retry_while_starting(call: Callable[[], T]) -> T:
+def retry_while_starting[T](call: Callable[[], T]) -> T:
     """Return the result of `call`, and repeat the call while it raises `InitialDataMissing`.
 
     Raises:

@@ -4,18 +4,14 @@
 shutdown. trio's idle workers exit after ten seconds, so this can affect any call.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
 from coterie.node.concurrency.starvation import WorkerWatchdog
-
-T = TypeVar("T")
 
 is_simulated = trio.lowlevel.RunVar[bool]("is_simulated", default=False)
 """Whether this run of trio is a simulation, which a worker thread would make nondeterministic."""
@@ -28,7 +24,7 @@ class ThreadStartError(OSError):
         super().__init__(errno.EAGAIN, str(cause))
 
 
-async def run_in_thread(function: Callable[..., T], *args: Any, **options: Any) -> T:
+async def run_in_thread[T](function: Callable[..., T], *args: Any, **options: Any) -> T:
     """Call `trio.to_thread.run_sync`, and raise `ThreadStartError` if no thread can be started."""
     has_started = False
 
@@ -46,7 +42,7 @@ async def run_in_thread(function: Callable[..., T], *args: Any, **options: Any) 
         raise ThreadStartError(error) from error
 
 
-async def run_in_thread_or_inline(function: Callable[..., T], *args: Any, **options: Any) -> T:
+async def run_in_thread_or_inline[T](function: Callable[..., T], *args: Any, **options: Any) -> T:
     """Call `function` in a worker thread, or else block the event loop. It must not take long."""
     try:
         return await run_in_thread(function, *args, **options)
@@ -54,7 +50,7 @@ async def run_in_thread_or_inline(function: Callable[..., T], *args: Any, **opti
         return function(*args)
 
 
-async def access_files(function: Callable[..., T], *args: Any, **options: Any) -> T:
+async def access_files[T](function: Callable[..., T], *args: Any, **options: Any) -> T:
     """Call `function` like `run_in_thread_or_inline`, but without a thread in a simulation.
 
     This is for periodic file access. On the event loop, a stalled file system would keep the node
@@ -90,7 +86,7 @@ class _ResultWaiter(WorkerWatchdog):
 
 
 @trio.lowlevel.enable_ki_protection
-async def run_uncancellable(function: Callable[[], T]) -> T:
+async def run_uncancellable[T](function: Callable[[], T]) -> T:
     """Call `function` like `run_in_thread_or_inline`, but without a limiter or a checkpoint.
 
     This suits commits, for which `trio.to_thread.run_sync` costs about as much CPU time as SQLite.

@@ -1,7 +1,5 @@
 """Converts durations to seconds: a `timedelta`, or a string such as ``500ms`` or ``1.5m``."""
 
-from __future__ import annotations
-
 import math
 import re
 from datetime import timedelta

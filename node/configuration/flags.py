@@ -1,7 +1,5 @@
 """Checks the flags of calls that destroy data or lock members out."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 TRUE_SPELLINGS = ("true", "1", "yes", "on")

@@ -5,8 +5,6 @@ not use the service's data directory. Until it reaches a full member, it therefo
 service's data, and cannot tell that an entry does not exist.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from coterie.gossip import Peer

@@ -1,7 +1,5 @@
 """Redacts passwords from displayed settings and from the output of health checks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

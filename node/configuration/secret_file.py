@@ -7,8 +7,6 @@ The node keeps track of that secret because `Node.keys.list` reports it, and `No
 protects it from removal.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Converts sizes to bytes: a number, or a string such as ``64 KiB`` or ``2G``."""
 
-from __future__ import annotations
-
 import re
 
 SIZE_PATTERN = re.compile(r"\s*([0-9]{1,15})\s*([kmgt]?)(i?b)?\s*", re.IGNORECASE)

@@ -1,7 +1,5 @@
 """Parses filters on member tags, such as ``role=web`` and ``zone~eu-*``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -3,8 +3,6 @@
 Every CLI command imports this module, so it depends only on the standard library and `platform`.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

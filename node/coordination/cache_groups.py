@@ -1,7 +1,5 @@
 """Keeps a cache group only while it is in use. A program may have a group for each customer."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from weakref import ref
 

@@ -5,8 +5,6 @@ be two leaders. A resource can use the term as a fencing token, by rejecting any
 highest that it has seen.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress

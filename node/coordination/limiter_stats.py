@@ -1,7 +1,5 @@
 """Usage statistics of a node's rate limiters, which the dashboard collects from all members."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from coterie.crdt.core.values import pack

@@ -1,7 +1,5 @@
 """Logs why an exact limiter has no quota, because `hit` returns the same False as at the limit."""
 
-from __future__ import annotations
-
 import logging
 from datetime import UTC, datetime
 

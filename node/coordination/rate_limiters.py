@@ -1,7 +1,5 @@
 """Cluster-wide rate limiters with fixed windows: `node.limiter(name, rate=5, per=60.0)`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from hashlib import blake2b

@@ -6,8 +6,6 @@ threads simply wait. Under asyncio, a body that awaited would block the node's t
 wait, so a callback on the event loop aborts the batch and releases the lock.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager

@@ -5,8 +5,6 @@ by their keys. If a key could mislead it, because a `KEY_FUNCTION` hashes the ke
 session's prefix in its key, the worker marks the value as ordinary or as a session.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 ORDINARY_MARK = b"\0ordinary"

@@ -4,8 +4,6 @@ An entry expires without an update, and leaves no trace once it is dropped. A wa
 therefore carries this time, and a watch that resumes after it starts with a snapshot.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from coterie.crdt import Store

@@ -1,7 +1,5 @@
 """Reads the memory usage and limit of this process's container, from cgroup v1 or v2."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import suppress

@@ -4,8 +4,6 @@ Only a node inside an application logs the members' joins, failures, recoveries 
 agent logs them itself, and a temporary member on an orphan does not log them.
 """
 
-from __future__ import annotations
-
 import logging
 
 from coterie import gossip

@@ -1,7 +1,5 @@
 """Finds the bounded counters whose rights were spent twice, or cannot be spent at all."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Explains why a member was suspected, and reports which members cannot reach each other."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -7,8 +7,6 @@ tracer provider, and records nothing without one.
 Spans never contain keys or values from the data.
 """
 
-from __future__ import annotations
-
 import weakref
 from typing import Any
 

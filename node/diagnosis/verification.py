@@ -1,7 +1,5 @@
 """Compares the replicated data with each live member, for `Node.verify`."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 
 import trio

@@ -3,8 +3,6 @@
 The comparison changes nothing, so that a reload can be refused as a whole.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
 

@@ -4,8 +4,6 @@ Checks always get a quarter of the reserved descriptors. More checks run only on
 no client needs, so a check waits for a slot instead of failing with "Too many open files".
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 from weakref import WeakSet
 

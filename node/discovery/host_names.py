@@ -5,8 +5,6 @@ it must. It does not wait for names in the hosts file, or for the lookups of oth
 the same name share a lookup, and fall back to the previous addresses while there is no response.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from functools import lru_cache

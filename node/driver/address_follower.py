@@ -16,8 +16,6 @@ move the member away from a working address. The choice is therefore final when 
 has returned, or when the member reaches another host from a replacement of the same family.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection
 from enum import Enum, auto

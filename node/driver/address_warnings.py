@@ -1,7 +1,5 @@
 """Tells the operator why this host cannot send a datagram, if the kernel knows the reason."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import math

@@ -12,12 +12,9 @@ An unsynced commit survives a kill, but not a power failure. It is never confirm
 Losing it cannot cause a dot to be reused, because each run writes as a new replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import IntEnum
 from threading import get_ident
-from typing import TypeVar
 
 import trio
 
@@ -26,8 +23,6 @@ from coterie.node.concurrency.node_lock import NodeLock, SharedNodeLock, uninter
 from coterie.node.configuration.durations import NS
 from coterie.node.driver.driver import Driver
 from coterie.node.messaging import Messaging
-
-T = TypeVar("T")
 
 CATCH_UP_SECONDS = 0.7
 """The interval at which the node catches up. This leaves the disk time to sync within a second."""
@@ -75,7 +70,7 @@ class CallerCommits:
         self._is_behind = False
         self._is_catching_up = False
 
-    def call(self, function: Callable[[], T]) -> tuple[T, Need] | None:
+    def call[T](self, function: Callable[[], T]) -> tuple[T, Need] | None:
         """Return the result of `function` and the commit that the caller then owes.
 
         The node is locked throughout, so no member can join while `function` runs.
@@ -86,7 +81,7 @@ class CallerCommits:
         assert isinstance(self._lock, SharedNodeLock)
         return self._lock.try_call(lambda: self._call(function), LOCK_TIMEOUT_SECONDS)
 
-    def _call(self, function: Callable[[], T]) -> tuple[T, Need] | None:
+    def _call[T](self, function: Callable[[], T]) -> tuple[T, Need] | None:
         peer = self._peer
         if not self._has_been_ready and not self._needs_remote_disk:
             self._has_been_ready = peer.readiness.ready and not peer.lacks_initial_data

@@ -5,8 +5,6 @@ source port to a member for as long as the port keeps sending, even after the me
 node that gets no response retries every second, so its main port would stay pinned forever.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import closing, suppress

@@ -12,8 +12,6 @@ The driver and the application alternate. While the application writes little, a
   a full queue, so they yield no round-trip times. Only CPU time tells a long step from a sleep.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from selectors import EVENT_READ, DefaultSelector
 from socket import socket

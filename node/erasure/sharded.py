@@ -12,8 +12,6 @@ repeats it while `is_needed` is true, and learns from `waiting` which members ke
 incomplete. An unnamed map keeps the erasure of a prefix incomplete too.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterable
 from collections.abc import Set as AbstractSet

@@ -5,12 +5,10 @@ Shards store only a hash of each map's name, as a prefix of the keys, so a membe
 responds with a `PassReport`. It leaves no tombstones, because they would still contain the keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from hashlib import blake2b
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import trio
 
@@ -22,8 +20,6 @@ from coterie.gossip.sharding.fields import PARSE_ERRORS, parse_array, parse_as, 
 from coterie.node.erasure.target import ErasureTarget
 from coterie.node.storage.disk import Disk
 from coterie.node.storage.shard_calls import ShardCalls
-
-T = TypeVar("T")
 
 SHARDED_ERASURE_TOPIC = "coterie.erase-sharded"
 """The topic of the query that makes members erase sharded entries."""
@@ -82,7 +78,7 @@ def parse_report(payload: object) -> PassReport:
     )
 
 
-def parse_or_count(calls: ShardCalls, parse: Callable[[object], T], payload: object) -> T | None:
+def parse_or_count[T](calls: ShardCalls, parse: Callable[[object], T], payload: object) -> T | None:
     """Return the parsed `payload`, or count it as malformed and return None."""
     try:
         return parse(payload)

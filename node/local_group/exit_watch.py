@@ -10,8 +10,6 @@ On a graceful shutdown, a process retires its markers, because it has already an
 leaving. The markers of a killed process are removed by the next process to start.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -11,8 +11,6 @@ The file fills one disk sector, and is overwritten in place. Renaming a new file
 the plaintext in a free block when a disk key is added, and would fail on a full disk.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import struct

@@ -1,7 +1,5 @@
 """Logs membership events. Scripts wait for these lines, so their format is stable."""
 
-from __future__ import annotations
-
 import logging
 
 from coterie.gossip import MemberEvent, MemberFailed, MemberJoined, MemberLeft, MemberRecovered

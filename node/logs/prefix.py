@@ -1,7 +1,5 @@
 """Prefixes a node's log messages with "coterie:" if the log format omits logger names."""
 
-from __future__ import annotations
-
 import logging
 import os
 

@@ -16,8 +16,6 @@ Enabling the queue has side effects:
 Other operating systems have no error queue, so `read` returns no errors there.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import sys

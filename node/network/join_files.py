@@ -4,8 +4,6 @@ Each line behaves like an entry of `join`: a slow DNS lookup does not delay the 
 name that stops resolving keeps its last known addresses.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Awaitable, Callable, Iterable

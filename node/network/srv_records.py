@@ -1,7 +1,5 @@
 """Looks up SRV records (RFC 2782) for `dns+srv://` seeds, using dnspython."""
 
-from __future__ import annotations
-
 import dns.exception
 import dns.resolver
 

@@ -1,7 +1,5 @@
 """Converts the forms in which `Node.join` and `Node.block` accept addresses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

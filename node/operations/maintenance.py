@@ -1,7 +1,5 @@
 """The steps of dropping a large value, between which the node runs."""
 
-from __future__ import annotations
-
 import trio
 
 from coterie.node.context import NodeContext

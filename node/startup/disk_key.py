@@ -3,8 +3,6 @@
 A power failure could otherwise lose the key's file, but keep the records that the key encrypts.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from coterie.node import platform

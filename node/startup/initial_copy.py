@@ -5,8 +5,6 @@ precedes the join, so it cannot delay a probe either. The node then starts as if
 the moment of the snapshot. It has its own identity, because only the store's records are copied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

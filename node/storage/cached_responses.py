@@ -8,8 +8,6 @@ records. A stripped record still prevents a second execution, and the agent rebu
 `agent/http/requests/idempotency.py` defines the records.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

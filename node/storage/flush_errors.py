@@ -4,8 +4,6 @@ A file outside the data directory may be on a read-only file system, in an unrea
 gone. None of these may stop the caller, but a failing or full disk must.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from contextlib import contextmanager

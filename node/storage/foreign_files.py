@@ -3,8 +3,6 @@
 An application may keep its own files in `data_dir`, so a name does not prove who created a file.
 """
 
-from __future__ import annotations
-
 import re
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks what the SQLite library can do. Python usually loads the library of the host."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from functools import cache

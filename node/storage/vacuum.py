@@ -9,8 +9,6 @@ mode, that reader keeps seeing the last commit. One transaction deletes all rows
 `secure_delete` overwrites with zeros, and copies them back from the reader.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from pathlib import Path

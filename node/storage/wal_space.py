@@ -5,8 +5,6 @@ moment, so each could find enough space, and together they would fill the file s
 therefore allocates the space before it starts. SQLite ignores the zeros at the end of the log.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Runs the query handlers of a `BlockingNode` in threads, where they may block."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -4,17 +4,12 @@ A cancelled restore still finishes its merge. If the caller continued at once an
 rest of the merge would refill the map.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 import trio
 
-T = TypeVar("T")
 
-
-class TrackedCall(Generic[T]):
+class TrackedCall[T]:
     """An async function that runs once, in the node's thread."""
 
     def __init__(self, function: Callable[[], Awaitable[T]]) -> None:

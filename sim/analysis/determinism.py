@@ -10,8 +10,6 @@ collection depends on earlier allocations. Every plan therefore runs in four fre
 4. like the third, but under `-O`, which disables assertions.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The category and the plain description of every event in the HTML report."""
 
-from __future__ import annotations
-
 import re
 from ast import literal_eval
 from dataclasses import fields

@@ -4,8 +4,6 @@ The timeline comes from the run's log. Datagrams are decrypted with the run's ke
 the messages that they contain.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest

@@ -4,8 +4,6 @@ Values have slots, and applications may check their exact types, so a single val
 a wrapper. The methods of the classes are therefore replaced, but only until the run ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps

@@ -4,8 +4,6 @@ Cancellation is not enough: a worker could still release its job within `CancelS
 which a killed process cannot do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import trio

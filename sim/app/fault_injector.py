@@ -5,8 +5,6 @@ short. A fault is skipped if its node is not running, or is the only running nod
 end of a fault does not undo what the scenario has done meanwhile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The value of the `simulated_cluster` fixture, which can be imported without pytest."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import Any, Literal

@@ -5,8 +5,6 @@ uses. In-flight datagrams wait in a single queue ordered by (time, sequence), an
 exact nanosecond regardless of trio's scheduling.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """Records the changes of presence and leadership that one simulated process sees."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

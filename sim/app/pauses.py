@@ -5,8 +5,6 @@ run queue as soon as it enters the queue, and is put back when its process resum
 expire meanwhile, and datagrams wait in its socket.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from contextvars import ContextVar
 

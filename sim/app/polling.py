@@ -4,8 +4,6 @@ trio advances the clock only when all tasks wait. A loop around `sleep(0)`, or a
 again for its own deadline, would stop time, so the awaited datagram would never arrive.
 """
 
-from __future__ import annotations
-
 import trio
 from trio.testing import MockClock
 

@@ -4,8 +4,6 @@ A task is identified by its outermost frame of application code. Under every bac
 also in the traceback of an exception that ends the task.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from itertools import compress

@@ -1,7 +1,5 @@
 """Connects each simulated process to the history of its run."""
 
-from __future__ import annotations
-
 from coterie.gossip import Peer
 from coterie.sim.app.history import History, Process
 from coterie.sim.app.note_recorder import NoteRecorder

@@ -1,7 +1,5 @@
 """Renders a failed run of an application as the simulator's HTML report."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

@@ -6,14 +6,12 @@ Each name keeps its latest events without a gap, so a kept write still has the w
 it, and is never mistaken for a lost one.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import chain
 from operator import attrgetter
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 from sortedcontainers import SortedKeyList
 
@@ -22,14 +20,12 @@ from coterie.sim.app.wording import Shortened, abbreviate
 from coterie.sim.app.writes import AppWrite, Note
 
 E = TypeVar("E", AppWrite, Note)
-K = TypeVar("K")
-V = TypeVar("V")
 
 MAX_VALUE_BYTES = 400
 MAX_TABLE_ENTRIES = 2000
 
 
-class EventLog(Generic[E]):
+class EventLog[E: (AppWrite, Note)]:
     """At most `limit` events. A fifth of them are the latest events, whatever their names."""
 
     def __init__(self, limit: int) -> None:
@@ -70,7 +66,7 @@ class EventLog(Generic[E]):
                 del self._older[oldest.place.names[0]]
 
 
-def remember(table: dict[K, V], key: K, value: V, limit: int = MAX_TABLE_ENTRIES) -> None:
+def remember[K, V](table: dict[K, V], key: K, value: V, limit: int = MAX_TABLE_ENTRIES) -> None:
     """Make `key` the last entry of `table`, and remove the first entry if there are too many."""
     table.pop(key, None)
     table[key] = value

@@ -17,8 +17,6 @@ A fault is one line of text, so that a failing schedule can be pasted into a tes
 Times count from the start of the block. The suffix "in block 2" selects a later block of the test.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from heapq import merge

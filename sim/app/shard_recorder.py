@@ -5,8 +5,6 @@ the explanation must name n0. The recorder therefore notes each call under its k
 attributes the next matching write on any member to that call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial

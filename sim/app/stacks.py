@@ -1,7 +1,5 @@
 """Finds the lines at which the application's tasks are waiting."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ Setting `time.monotonic` alone would miss `from time import monotonic`, and a de
 as the `timer` of a cache.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress

@@ -5,8 +5,6 @@ application's operation, the recorder also notes beforehand what those keys held
 batch or a `drop` is in progress.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from operator import itemgetter

@@ -12,8 +12,6 @@ verdict thus depends on whether the exception was raised before the kill, howeve
 `docs/reference/simulator.md` has the rules as a table.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Describes writes and values in one line each."""
 
-from __future__ import annotations
-
 import reprlib
 from typing import Any, NamedTuple
 

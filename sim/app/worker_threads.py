@@ -4,8 +4,6 @@ The virtual clock would otherwise race a thread, and hashing a password could ex
 The job cannot run inline either, because it could then not wait for `trio.from_thread.run`.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

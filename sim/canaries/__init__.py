@@ -12,8 +12,6 @@ Three canaries break the determinism of a run instead of a protocol. They can on
 comparing processes, so `sim.analysis.determinism` executes the same run in several.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 `coterie sim run --canary list` prints the first line of each function's docstring.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from typing import Any

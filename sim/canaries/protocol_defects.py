@@ -4,8 +4,6 @@
 originals afterwards. `coterie sim run --canary list` prints the first line of each docstring.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Any
 

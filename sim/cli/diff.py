@@ -3,8 +3,6 @@
 Exit codes: 0 when they are equal, 1 when they differ, 2 for invalid arguments.
 """
 
-from __future__ import annotations
-
 import argparse
 from typing import Any
 

@@ -3,8 +3,6 @@
 Exit codes: 0 if every invariant held, 1 if an invariant was violated, 2 for invalid arguments.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from traceback import print_exception

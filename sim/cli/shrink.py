@@ -3,8 +3,6 @@
 Exit codes: 0 if the plan was saved, 1 if the plan violates no invariant, 2 for invalid arguments.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """Shared arguments that select a run by seed or by plan file."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

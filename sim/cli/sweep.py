@@ -6,8 +6,6 @@ stops the sweep and prints the results so far; the exit code is then 130 unless 
 violation.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

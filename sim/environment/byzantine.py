@@ -5,8 +5,6 @@ Each lie is a modified copy of the liar's record of the victim.
 `docs/explanation/threat-model.md` describes the harm that such a member can and cannot do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from random import Random

@@ -5,8 +5,6 @@ clock can be set to any time, whereas the monotonic clock only moves forward. Al
 nanoseconds.
 """
 
-from __future__ import annotations
-
 from coterie.sim.environment.event_queue import SECOND, EventQueue, check_finite
 from coterie.sim.errors import SimError
 

@@ -9,8 +9,6 @@ process refuses to start from a disk with a corrupt record.
 Like a real node, a simulated node stops when a transaction fails.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Mapping
 from dataclasses import dataclass

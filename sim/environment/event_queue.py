@@ -5,8 +5,6 @@ in the order in which they were scheduled, and the heap only ever compares integ
 integer number of nanoseconds, and only this module advances it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from heapq import heappop, heappush

@@ -14,8 +14,6 @@ the random streams and the keys of `fault_counts` are released formats; "refusal
 error.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ decides which directions a cut blocks. A link is created only when faults can af
 so a fault-free network of a thousand hosts needs no per-link state.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 

@@ -5,8 +5,6 @@ one node does not change the draws at any other node. Shrinking depends on this:
 removed, the rest of the run still gets the same random numbers.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from random import Random
 

@@ -1,7 +1,5 @@
 """Maps addresses to hosts, including the addresses that NATs assign."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from coterie.gossip import Address

@@ -4,8 +4,6 @@ Each event adds its time, kind, node, peer and payload to a running BLAKE2b hash
 recorded, so reading state or splitting a `run` call in two does not affect the hash.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from hashlib import blake2b
 from struct import Struct

@@ -1,7 +1,5 @@
 """Decrypts the datagrams in a run's log, for timelines and reports."""
 
-from __future__ import annotations
-
 from coterie.gossip import Peer
 from coterie.gossip.encryption.sessions import HINT_BYTES, INTRODUCTION_OVERHEAD
 from coterie.gossip.wire.envelope import (

@@ -21,8 +21,6 @@ time since the start of the run, whereas `clock` is the monotonic clock of a pro
   updates. This is the acknowledgement that `sync` waits for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 
 from coterie import gossip

@@ -10,8 +10,6 @@ ready with a part of it. And a range sync starts over only a limited number of t
 batches arrive.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

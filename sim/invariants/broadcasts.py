@@ -12,8 +12,6 @@ its response must be delivered unmodified before the query completes. A query co
 running targets have responded, or at its deadline.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ This module is an index of `docs/reference/guarantees/`, which explains each pro
 exception. The string values are part of released formats, so only the constants' names may change.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from enum import StrEnum
 from typing import NamedTuple, Self

@@ -9,8 +9,6 @@ the checker trace any record back to the node that registered it. Hits admitted 
 summed over all processes of the run.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from hashlib import blake2b

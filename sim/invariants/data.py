@@ -18,8 +18,6 @@ Three mechanisms let a correct store differ from the model:
   end. Meanwhile, a key can have an extra context.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 The checker sees every datagram, so it also checks that an idle cluster sends only a few of them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from zlib import crc32
 

@@ -21,8 +21,6 @@ With `Timing.coordinated`, members share one probe order, so that each member is
 per interval. A host with a nonzero `service_time_ns` has a slow CPU.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import log, log10

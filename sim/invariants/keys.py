@@ -3,8 +3,6 @@
 Unlike an operator, the checker can see which secrets an expelled process holds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 
 from coterie.gossip import Peer

@@ -17,8 +17,6 @@ Breaking a rule changes the value of a counter only in rare histories. This chec
 first write that breaks a rule, so random simulations find the bug much sooner.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from coterie.crdt import PNCounter, Store

@@ -6,8 +6,6 @@ member, no event may be duplicated, and the latest event must match the table. T
 detects a member that is dropped from the table too early.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 

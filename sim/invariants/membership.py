@@ -12,8 +12,6 @@ Two processes with different identity keys can compete for one name, in which ca
 rename itself. `host.name` is fixed, whereas `host.member` is the member's current name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -11,8 +11,6 @@ report it as data loss. Suppose that a client sets a cart to expire at noon. The
 Wrong clocks widen each answer. A loss that no deadline explains remains a violation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -5,8 +5,6 @@ updates the fields as the run proceeds, with two exceptions: `WrongClocks` write
 and `Oracle` sets `is_cut_off`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

@@ -10,8 +10,6 @@ The executor of a key applies its increments in order. After a membership change
 can briefly have two executors, which may overwrite each other's increments.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Checks that a member erases its sharded entries when it learns of an erasure that it missed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

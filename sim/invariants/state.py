@@ -1,7 +1,5 @@
 """Checks that need only the current state of the nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 
 from coterie.crdt import Store

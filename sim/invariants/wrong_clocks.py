@@ -9,8 +9,6 @@ half or most of the clocks in a member's vote were wrong. `ClockErrors` keeps th
 errors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

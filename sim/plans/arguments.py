@@ -4,8 +4,6 @@ An action annotates each parameter with one of the types at the end of this modu
 `bool`. The type carries the function that validates the argument.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, fields
 from types import UnionType

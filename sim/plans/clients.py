@@ -11,8 +11,6 @@ flag, set element or map key. Most steps name the cell that they change, but the
 * `undelete` rewrites deleted entries from a backup, which shows only in the values after the step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any

@@ -1,16 +1,11 @@
 """Random distributions used to generate plans."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import exp, log
 from random import Random
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def weighted_choice(random: Random, weights: Mapping[T, float]) -> T:
+def weighted_choice[T](random: Random, weights: Mapping[T, float]) -> T:
     """Return a key of `weights`, with a probability proportional to its value."""
     return random.choices(list(weights), list(weights.values()))[0]
 

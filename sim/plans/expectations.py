@@ -4,8 +4,6 @@ The failure is reported as a violation, so that every tool for plans handles it.
 invariants, it indicates a wrong assumption in the plan and not a bug in coterie.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import reduce
 from typing import Any
@@ -67,4 +65,4 @@ def is_match(actual: Any, expected: Any) -> bool:
         return all(any(is_match(a, e) for e in expected) for a in actual) and all(
             any(is_match(a, e) for a in actual) for e in expected
         )
-    return len(actual) == len(expected) and all(map(is_match, actual, expected))
+    return len(actual) == len(expected) and all(map(is_match, actual, expected, strict=False))

@@ -17,8 +17,6 @@ The name of a node, such as "n1", identifies a host. It differs from the name of
 after a rename.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict
 from itertools import permutations

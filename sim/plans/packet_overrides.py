@@ -1,7 +1,5 @@
 """Lets a plan force the outcome of individual datagrams, overriding the random faults."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

@@ -5,8 +5,6 @@ Plans can be saved, replayed and minimized (`sim/search/shrink.py`). Together wi
 coterie, a plan fully determines a run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 from math import inf

@@ -8,8 +8,6 @@ same stopped process, only one keeps them. If the other process has already spen
 read as 0 until its increments have made up for the spent amount.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ then heals the core, and checks its convergence and its throughput. The expectat
 `at = "end"` are checked once the core has converged.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager

@@ -5,8 +5,6 @@ the canary and the trace hash of the failing run. `tests/seeds/` has the plans t
 bugs, and a test runs all of them.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

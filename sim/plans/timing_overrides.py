@@ -5,8 +5,6 @@ some settings. A plan lists only the settings that it changes, with durations in
 remaining settings come from `Timing.lan()`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import fields, replace
 from typing import Any

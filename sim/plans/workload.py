@@ -7,8 +7,6 @@ Names such as "marmalade" have no meaning, but are long enough for a checker to 
 datagram that was not encrypted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random

@@ -7,8 +7,6 @@ of a fault is better evidence of coverage than the fault itself.
 The strings are keys in the JSON output of released versions, so their wording cannot change.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from functools import partial

@@ -11,8 +11,6 @@ An episode consists of plan actions. `sever` blocks links in a given shape, `cut
 links, and `mend` undoes either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, NamedTuple

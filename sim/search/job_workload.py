@@ -1,7 +1,5 @@
 """Generates a fleet's use of a queue: puts and deletes of a few keys, and workers that do them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Any

@@ -5,8 +5,6 @@ writes, so that the operations meet existing data. The order of the random draws
 for a seed, and must not change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from random import Random
 from typing import Any

@@ -6,8 +6,6 @@ and removes the probabilities. A corrupted datagram is recorded as lost, because
 rejects it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ Each function takes a plan and yields valid candidates, smallest first. The call
 candidate still fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import fields, replace
 from math import ceil, floor

@@ -1,7 +1,5 @@
 """Generates the steps of random plans that use sharded maps."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

@@ -12,8 +12,6 @@ random decisions elsewhere.
 Reference: Zeller, Hildebrandt: Simplifying and Isolating Failure-Inducing Input (2002).
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -21,7 +19,6 @@ from functools import partial
 from itertools import chain
 from math import ceil
 from time import perf_counter
-from typing import TypeVar
 
 from coterie.sim.environment.faults import Faults
 from coterie.sim.plans.actions import Category
@@ -30,8 +27,6 @@ from coterie.sim.plans.plan import END, Plan, Step
 from coterie.sim.plans.runner import run_plan
 from coterie.sim.search import reductions
 from coterie.sim.search.packet_recording import record_packet_outcomes
-
-T = TypeVar("T")
 
 BUDGET_SECONDS = 60.0
 """Default limit on the real seconds that shrinking takes."""
@@ -224,7 +219,7 @@ class Shrinker:
         return failure is not None
 
 
-def ddmin(items: Sequence[T], fails: Callable[[Sequence[T]], bool]) -> Sequence[T]:
+def ddmin[T](items: Sequence[T], fails: Callable[[Sequence[T]], bool]) -> Sequence[T]:
     """Return a failing subset of `items` from which no single item can be removed.
 
     This is the `ddmin` algorithm: remove one of n parts at a time, and double n whenever no part

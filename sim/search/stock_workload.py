@@ -4,8 +4,6 @@ Many of the changes are in batches that change a counter repeatedly. The commit 
 fewer dots than its block has used, so a record of a dot from inside the block is wrong afterwards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Any

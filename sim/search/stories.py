@@ -8,8 +8,6 @@ A step that cannot take effect is skipped, so a story may restart a node that ne
 and `cut` block links until `mend`, and `link` without faults restores a link.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any

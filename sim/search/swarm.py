@@ -14,8 +14,6 @@ the streams, such as "speech", only seed them, and renaming one would change the
 Reference: Groce et al.: Swarm Testing (2012).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from random import Random

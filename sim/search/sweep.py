@@ -4,8 +4,6 @@ Seeds are sent to the workers in batches. Workers are spawned rather than forked
 state from the parent. Between runs, a worker checks whether the sweep has been stopped.
 """
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import signal
@@ -38,7 +36,7 @@ MAX_BATCH_SEEDS = 5
 Row = dict[str, Any]
 """The result of one seed: see `run_seed`."""
 
-RowBatches = Generator[list[Row], None, None]
+RowBatches = Generator[list[Row]]
 """The rows of each batch as it ends; closing the generator stops the workers."""
 
 Batches = Iterable[Sequence[int]]

@@ -1,7 +1,5 @@
 """Runs agents behind a UDP relay that records their datagrams."""
 
-from __future__ import annotations
-
 import os
 import selectors
 import socket

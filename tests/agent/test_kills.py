@@ -1,7 +1,5 @@
 """Tests that an agent that is repeatedly killed under load loses no acknowledged write."""
 
-from __future__ import annotations
-
 from threading import Event, Thread
 
 import pytest

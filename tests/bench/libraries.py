@@ -1,7 +1,5 @@
 """Fakes of pycrdt and loro, so that the benchmark tests do not need the real libraries."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterator

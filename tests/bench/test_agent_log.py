@@ -1,7 +1,5 @@
 """`AgentLog` reads membership events from the log of an agent."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Short versions of the `coterie bench cluster` cases, with bounds that hold on a busy host."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from statistics import median

@@ -1,7 +1,5 @@
 """`coterie bench` prints its results as a table and as JSON."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

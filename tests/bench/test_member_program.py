@@ -1,7 +1,5 @@
 """The log of an embedded member, from which the comparisons take their times."""
 
-from __future__ import annotations
-
 import time
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Mutants of the CRDT types. `mutants.py` pairs each mutant with its catching test."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any
 

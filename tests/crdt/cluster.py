@@ -4,8 +4,6 @@ Each store holds one small set. An oracle records which writes every update repl
 the live dots that all stores must have after they converge.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from random import Random

@@ -1,7 +1,5 @@
 """A Hypothesis strategy that corrupts bytes, as a faulty disk or network would."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 

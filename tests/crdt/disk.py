@@ -1,7 +1,5 @@
 """An in-memory disk whose contents can be read as of any transaction."""
 
-from __future__ import annotations
-
 from coterie.crdt import Store
 from tests.crdt.cluster import new_store
 

@@ -1,7 +1,5 @@
 """Raises an exception at each line of a change, and checks the state that remains."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator

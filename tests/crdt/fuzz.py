@@ -5,8 +5,6 @@ fuzzer mutates them, guided by line coverage of `crdt`. It requires atheris, whi
 dependency (see the Makefile). Without atheris, this module prints a hint and exits.
 """
 
-from __future__ import annotations
-
 import resource
 import subprocess
 import sys

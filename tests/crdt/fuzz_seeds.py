@@ -1,7 +1,5 @@
 """The fuzzer's seed corpus, and a mutator that understands the msgpack structure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Random histories of a few replicas of one value, run on the real types and on the reference."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import strategies as st

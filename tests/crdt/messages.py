@@ -1,7 +1,5 @@
 """Builds store messages with chosen leaves."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

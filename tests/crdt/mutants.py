@@ -4,8 +4,6 @@ A passing suite means little unless it is known to fail on broken code. The test
 unmodified, with their own strategies. `make mutants` prints the table.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -10,8 +10,6 @@ A leaf is identified by the path to its value, which is empty for a standalone v
 within the value. A nested value thus has the same semantics as a standalone value.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Prints each mutant and its catching test (`make mutants`). Exits with 1 if any survives."""
 
-from __future__ import annotations
-
 import sys
 from time import perf_counter
 

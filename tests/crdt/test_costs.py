@@ -1,7 +1,5 @@
 """Bounds the cost of reordering, loss and large inputs, measured in bytes and calls, not time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

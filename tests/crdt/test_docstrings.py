@@ -1,7 +1,5 @@
 """Runs the examples in the docstrings of `coterie.crdt`."""
 
-from __future__ import annotations
-
 import doctest
 import pkgutil
 from importlib import import_module

@@ -5,8 +5,6 @@ each interruption, the value is checked, saved and reloaded, and replicated. The
 code through its public API only.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Checks that every planted defect is caught by its designated test."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.crdt.mutants import MUTANTS, Mutant

@@ -10,8 +10,6 @@ Before these histories, the program runs the short scenarios in `scenarios`, eac
 one critical moment. It prints each run, and exits with 1 if any failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """The application that runs in every process. It starts to work as soon as its node has started."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The faults that strike at a random moment of a rollout or a shutdown."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

@@ -1,7 +1,5 @@
 """What simulated processes and the real processes of the soak have in common."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable

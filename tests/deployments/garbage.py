@@ -1,7 +1,5 @@
 """Inspects the memory of simulated members for expired data, which no read would show."""
 
-from __future__ import annotations
-
 from trio import current_time
 
 from coterie.crdt import Store

@@ -1,7 +1,5 @@
 """Records what clients wrote, and decides which of those writes a member must show."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Computation takes no virtual time, so a task that polls could see a member only 
 a whole merge. This module instead checks a condition after every step of every task.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ An operation is written as a name with optional additions, such as `blue_green+o
 Each operation starts as soon as the processes of the previous operation are ready.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """Starts and stops processes like an orchestrator, which knows only whether they are ready."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import trio

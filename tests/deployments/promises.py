@@ -4,8 +4,6 @@ A confirmation that comes too early is true a few milliseconds later, so a later
 The checks use the stored data only, and not what the members believe about each other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import wraps
 

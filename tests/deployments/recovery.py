@@ -1,7 +1,5 @@
 """The recovery that separates two faults (P1), and that ends every history."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The ways in which a team can set up a cluster. Every other setting keeps its default."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 

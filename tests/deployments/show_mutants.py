@@ -3,8 +3,6 @@
 The optional arguments select mutants by name. The exit status is 1 if a mutant survives.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

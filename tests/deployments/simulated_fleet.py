@@ -1,7 +1,5 @@
 """Simulated hosts on which processes with whole nodes start, leave and die."""
 
-from __future__ import annotations
-
 import socket
 from base64 import b64encode
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Records when members ran and faults were in effect, and derives what was promised when."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Encodes any message type as a frame."""
 
-from __future__ import annotations
-
 from coterie.gossip.member import Address
 from coterie.gossip.wire.claims import encode_claim
 from coterie.gossip.wire.messages import (

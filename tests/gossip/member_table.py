@@ -1,7 +1,5 @@
 """A member table with a manual clock, and factories for claims to apply to it."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A harness for one prober, in which the test plays all other members."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Signatures prevent every way of making a claim in another member's name."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

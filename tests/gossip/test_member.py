@@ -1,7 +1,5 @@
 """Member names, addresses, tag limits and the order of claims."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """The records that a member persists and recovers."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -3,8 +3,6 @@
 These tests check the size and the destination of the responses.
 """
 
-from __future__ import annotations
-
 from itertools import chain
 
 from coterie.gossip import Address, Peer, Transmit

@@ -1,7 +1,5 @@
 """Validation of `Timing`, and the consistency of its profiles."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

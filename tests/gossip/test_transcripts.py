@@ -11,8 +11,6 @@ A protocol change shows up here as a different transcript. If the change is inte
 transcript from the output of `pytest`.
 """
 
-from __future__ import annotations
-
 from coterie.gossip import Address, Peer, Transmit
 from coterie.gossip.member import Claim
 from coterie.gossip.wire.messages import (

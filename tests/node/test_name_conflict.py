@@ -1,7 +1,5 @@
 """Name conflicts between real nodes."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

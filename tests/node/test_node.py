@@ -1,7 +1,5 @@
 """The public API of `Node` in a trio application, on real sockets."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node's quorum view, its subscription, and the `expected` setting."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

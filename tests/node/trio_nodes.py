@@ -1,7 +1,5 @@
 """Configures and inspects the nodes of trio tests, which use real sockets on loopback."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import trio

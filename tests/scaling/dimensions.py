@@ -1,7 +1,5 @@
 """The quantities that grow in a long-running service. Each function adds the items `numbers`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Each operation receives a node and a string that has not been used before.
 """
 
-from __future__ import annotations
-
 import trio
 
 from tests.scaling.dimensions import DAY_SECONDS

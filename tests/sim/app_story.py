@@ -1,7 +1,5 @@
 """An application on a faulty simulated cluster, used by tests that compare runs."""
 
-from __future__ import annotations
-
 import random
 
 import trio

@@ -4,8 +4,6 @@ Unit tests catch all of these mutants. The defects only show when an attacker ha
 replays datagrams.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Mutants of membership and failure detection. See `mutants`."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 from unittest.mock import ANY

@@ -3,8 +3,6 @@
 Unit tests catch the mutants in `CAUGHT_BY`, which random plans rarely expose.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from coterie.gossip.coordination.discarded_windows import DiscardedWindows

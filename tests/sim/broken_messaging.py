@@ -1,7 +1,5 @@
 """Mutants of broadcasts, queries, leaving and tags. See `mutants`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from coterie.gossip import QueryAnswered, UserEvent

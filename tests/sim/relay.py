@@ -5,8 +5,6 @@ The relay passes the datagram through the simulator's `Network`, and forwards wh
 prefixed with the source port. Fault injection therefore needs no privileges and no kernel module.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from contextlib import suppress

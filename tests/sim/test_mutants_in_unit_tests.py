@@ -1,7 +1,5 @@
 """Unit tests catch the mutants that random plans rarely catch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The mutants that random plans rarely catch, each with the unit test that catches it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.sim import (

@@ -13,8 +13,6 @@ and no resource may have grown (`growth`). A running agent must never be declare
 program prints each violation and exits with status 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -3,8 +3,6 @@
 Loopback has neither packet loss nor a low bandwidth, so a large setup gets more data instead.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import tempfile

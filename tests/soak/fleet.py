@@ -1,7 +1,5 @@
 """Real processes on loopback addresses, for the deployment suite."""
 
-from __future__ import annotations
-
 import multiprocessing
 import shutil
 from collections.abc import Callable, Iterable

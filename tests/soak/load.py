@@ -1,7 +1,5 @@
 """The client load of the soak test. Each worker repeats one kind of request."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

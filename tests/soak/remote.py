@@ -4,8 +4,6 @@ A synchronous call blocks the event loop until the worker has responded. As in t
 other client can therefore act between a call and the record of that call.
 """
 
-from __future__ import annotations
-
 import inspect
 from contextlib import suppress
 from itertools import count

@@ -1,7 +1,5 @@
 """A process with an embedded node, which makes the calls that the soak sends through a pipe."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import os

@@ -1,7 +1,5 @@
 """Imitates what other programs and the system do to files on Windows. Importable on any system."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

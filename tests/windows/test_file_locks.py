@@ -1,7 +1,5 @@
 """Tests for the locks of Windows, which are mandatory and may outlive their process."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests for files on Windows: virus scanners, text mode, long paths and missing drives."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import string

@@ -1,7 +1,5 @@
 """Tests for the access control lists (ACLs) of private files on Windows."""
 
-from __future__ import annotations
-
 import os
 import sys
 import uuid

@@ -4,8 +4,6 @@ The parser recurses in C for as long as the thread's stack lasts. Without a limi
 same body would be valid on one host and not on another, such as Alpine Linux with its 1 MiB.
 """
 
-from __future__ import annotations
-
 import json
 from itertools import accumulate
 

@@ -1,7 +1,5 @@
 """Schemas and JSON serializers for members, service instances and health checks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -4,8 +4,6 @@ Each reader of a value encodes it anew. A body stays in memory until its client 
 slow readers of 1 MB would otherwise hold 200 MB.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from weakref import WeakValueDictionary
 

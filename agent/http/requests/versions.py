@@ -6,8 +6,6 @@ entry of a map, at any depth. It has the target's store key without the name, so
 to another name than that of the request.
 """
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from hashlib import blake2b
 from typing import Any

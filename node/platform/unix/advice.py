@@ -1,7 +1,5 @@
 """The parts of help texts and hints that name the programs and signals of Linux and macOS."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 ADMINISTRATOR = "root"

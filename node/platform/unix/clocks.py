@@ -1,7 +1,5 @@
 """Clocks on Linux and macOS."""
 
-from __future__ import annotations
-
 import time
 
 _UPTIME_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)

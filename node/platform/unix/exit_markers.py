@@ -5,8 +5,6 @@ open the pipe for reading, and get EOF when its last writer is gone. A process t
 removes its pipe before closing it.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import ExitStack

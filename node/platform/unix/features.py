@@ -1,7 +1,5 @@
 """What the Unix-only features need."""
 
-from __future__ import annotations
-
 import fcntl as fcntl
 import resource as resource
 

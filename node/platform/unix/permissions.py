@@ -1,7 +1,5 @@
 """Users, owners and permissions on Linux and macOS."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shlex

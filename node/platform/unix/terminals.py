@@ -1,7 +1,5 @@
 """Terminals and the standard streams on Linux and macOS."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The parts of help texts and hints that name the programs of Windows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 ADMINISTRATOR = "an administrator"

@@ -1,7 +1,5 @@
 """The Windows libraries through ctypes, and the security descriptors of files."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -4,8 +4,6 @@ freezegun replaces `time.monotonic` and `time.perf_counter`, so this module read
 counter itself.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from ctypes import byref, c_uint64

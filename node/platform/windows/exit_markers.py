@@ -5,8 +5,6 @@ Unlike a process ID, a lock cannot pass to another program. The file cannot be d
 watcher has it open, so a process that exits gracefully first writes a byte to the file.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

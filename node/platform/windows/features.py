@@ -1,7 +1,5 @@
 """Refuses the Unix-only features."""
 
-from __future__ import annotations
-
 from typing import Any, NoReturn
 
 from coterie.node.errors import StartError

@@ -6,8 +6,6 @@ A program can open a file without sharing it, and no other program can then open
 functions of this module retry for two seconds.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import msvcrt
@@ -85,7 +83,7 @@ def real_path(path: str | os.PathLike[str]) -> str:
         return os.path.abspath(path)
 
 
-def _retry(call: Callable[[], _T], *codes: int) -> _T:
+def _retry[T](call: Callable[[], _T], *codes: int) -> _T:
     """Return the result of `call`, and retry while it fails with one of the error `codes`."""
     for delay in _RETRY_DELAYS_SECONDS:
         try:

@@ -7,8 +7,6 @@ The remarks on `LockFileEx` in Microsoft's documentation state the rules that th
 * After a process has died or closed a file, the system may take a while to release the locks.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import msvcrt

@@ -5,8 +5,6 @@ world-readable. This module reads an ACL as text, in the format of "ACE Strings"
 documentation.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

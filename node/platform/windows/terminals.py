@@ -1,7 +1,5 @@
 """The console and the standard streams on Windows."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import io

@@ -8,8 +8,6 @@ enforces, or a count in `Scale` from which the collection derives. The limits ar
 so they keep their defaults when a plan lowers a threshold.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from coterie.gossip import Peer

@@ -1,7 +1,5 @@
 """Size limits for the transport, encryption, RPCs, timers, broadcast events and queries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from coterie.gossip import Peer

@@ -1,7 +1,5 @@
 """The size of a collection, and the counts from which size limits derive."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from coterie.gossip import Peer

@@ -1,7 +1,5 @@
 """Size limits for sharded maps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from coterie.gossip import Peer

@@ -6,8 +6,6 @@
 3. At the end of a run, the core must agree on it (`ConvergenceChecker`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from functools import reduce
 from operator import or_

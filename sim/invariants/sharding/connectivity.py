@@ -3,8 +3,6 @@
 A host with a nonzero `service_time_ns` has a slow CPU.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import product

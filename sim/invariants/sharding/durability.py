@@ -19,8 +19,6 @@ A host has a `peer` while its process runs or is leaving, and `host.running` exc
 `components.placement` is one member's view of which members should store each shard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 

@@ -7,8 +7,6 @@ B is a delete, A can also return once the tombstone is purged: after the time `h
 member stores `horizon_events` tombstones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The checkers' record of a write to a sharded map, and whether a member must have the write."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Tests for rotating secrets and expelling members in a running cluster, via the CLI and HTTP."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests for broadcasts, queries and event streams of real agents, over HTTP and the CLI."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for the connection lifecycle: timeouts, connection limits, disconnects and shutdown."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import logging

@@ -1,7 +1,5 @@
 """The `backup` and `restore` subcommands and their HTTP routes, against a real agent."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """The `drop`, `erase` and `verify` subcommands and the `--ttl` option, against a real agent."""
 
-from __future__ import annotations
-
 import json
 
 from coterie.cli.demo.cluster import Agent

@@ -1,7 +1,5 @@
 """Restores of sessions and cached objects, after a reboot and from unauthenticated backups."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import contextmanager

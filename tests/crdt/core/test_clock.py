@@ -1,7 +1,5 @@
 """Tests for `HybridClock`: monotonicity, causality, and tolerance of wrong wall clocks."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests for the column encodings, with both valid and untrusted input."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for `CausalContext`, which must behave exactly like a plain set of dots."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for `join_fragments`, which must equal merging the fragments in any order."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Minimal scenarios for each rule of the kernel's join."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

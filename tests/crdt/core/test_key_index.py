@@ -1,7 +1,5 @@
 """Tests for the lazy key index, which must always agree with sorting all keys from scratch."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for the order-preserving key encoding, both standalone and as a path component."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for paths, which identify a nested value and its type without ambiguity."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -106,7 +106,7 @@ class Process(LaneOwner):
     def merge(self, shard_id, other):
         data = other.shard(shard_id).encode_missing(self.shard(shard_id).seen)
         self.replicas.merge_missing(shard_id, decode_missing(data))
-        merged = map(frozenset.union, self.models[shard_id], other.models[shard_id])
+        merged = map(frozenset.union, self.models[shard_id], other.models[shard_id], strict=False)
         self.models[shard_id] = Model(*merged)
 
     def drop(self, shard_id):

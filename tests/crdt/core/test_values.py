@@ -1,7 +1,5 @@
 """Tests for the copying, canonical encoding and validation of plain values."""
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for backups, which are consistent snapshots and merge like the state of a replica."""
 
-from __future__ import annotations
-
 from itertools import islice
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Tests for the atomicity of batches on all replicas and on disk, and for dropping names."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from random import Random

@@ -1,7 +1,5 @@
 """Tests for a store's disk records, which must restore the saved state after a crash."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

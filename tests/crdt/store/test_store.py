@@ -1,7 +1,5 @@
 """Tests for `Store`: named values, anti-entropy, digests and untrusted messages."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

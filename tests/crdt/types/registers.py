@@ -1,7 +1,5 @@
 """Creates registers with a fixed clock."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from coterie.crdt import HybridClock, LWWRegister, MVRegister

@@ -5,8 +5,6 @@ of these, but here each has a name. Anomalies of size limits, clocks and growth 
 `test_extreme_values.py`.
 """
 
-from __future__ import annotations
-
 from itertools import permutations
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for `BoundedCounter`, which never drops below zero, even during a partition."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for counters, which count every update once, even across resets, and never wrap."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

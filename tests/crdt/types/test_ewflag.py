@@ -1,7 +1,5 @@
 """Tests for `EWFlag`: an enable wins over a concurrent disable."""
 
-from __future__ import annotations
-
 from coterie.crdt import CausalContext, Delta, EWFlag
 
 

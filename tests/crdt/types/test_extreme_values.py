@@ -1,7 +1,5 @@
 """Edge cases known to lose data in other libraries: extreme values, wrong clocks and growth."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

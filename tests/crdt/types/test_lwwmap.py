@@ -1,7 +1,5 @@
 """Tests for `LWWMap`: the last writer wins for each entry, for both puts and deletes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

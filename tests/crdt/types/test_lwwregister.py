@@ -1,7 +1,5 @@
 """Tests for `LWWRegister`, in which the write with the latest timestamp wins."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie.crdt import LWWRegister, OutOfRange

@@ -1,7 +1,5 @@
 """Tests for `MVRegister`, which keeps the values of concurrent writes."""
 
-from __future__ import annotations
-
 import math
 
 from coterie.crdt import MVRegister

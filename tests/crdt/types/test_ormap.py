@@ -1,7 +1,5 @@
 """Tests for `ORMap`: implicit creation, arbitrary nesting, and observed-remove deletes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for `ORSet`: an add wins over a concurrent remove, which affects only observed adds."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the behavior that `LWWRegister` and `MVRegister` share."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -5,8 +5,6 @@ replicas resume from saved states under new names. After every step, the affecte
 the reference. At the end, all surviving replicas must have identical encodings.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

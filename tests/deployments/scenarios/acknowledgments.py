@@ -1,7 +1,5 @@
 """A member calls `sync` for writes that it has received, and that their writers cannot spread."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -5,8 +5,6 @@ of a deadline. A scenario creates one such moment on purpose, and has almost no 
 checks are those of the histories, so a scenario needs no knowledge of the bugs that it should find.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A member misses part of a stream of overlapping batches, and catches up while it continues."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from random import Random

@@ -4,8 +4,6 @@ Interrupted work can leave a state that looks healthy, such as thousands of gaps
 context, and that breaks only the next start or backup. Ordinary life therefore follows each fault.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Members write, restart and lose contact within milliseconds of the deadline of some names."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """Several members start from outdated directories, and meet each other before the newest member."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """More entries and names expire at one instant than a member processes in a slice, or retains."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """The network fails just before or during a leave, while only the leavers have some data."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """A member returns with older puts, long after the others have stopped waiting for it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """Members collect garbage through checkpoints, while an absent member holds an older put."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """A fault strikes when a range sync has delivered only a part of the keys."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from dataclasses import replace
 from random import Random

@@ -4,8 +4,6 @@ A merge changes data only if the cluster lacks the backup's updates, so that bac
 cluster that was lost. A rewrite instead undoes the damage since a backup of the running cluster.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -1,7 +1,5 @@
 """A sale, a drop or a kill coincides with the moment at which rights change hands."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """All members use the same sharded entries at once, while datagrams are lost and replicas move."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

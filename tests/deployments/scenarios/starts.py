@@ -1,7 +1,5 @@
 """The network fails just before or during a start, in a rollout that waits for readiness."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """A put arrives long after a later delete of its key, and must still lose to the tombstone."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -4,8 +4,6 @@ All sizes are about a thousandth of the real sizes. Some shards have two values 
 RPC, but that do not fit together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 from random import Random

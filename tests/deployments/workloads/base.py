@@ -1,7 +1,5 @@
 """The interface of a workload, which uses one feature and checks what it reads."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from itertools import count
 from random import Random

@@ -1,7 +1,5 @@
 """Batches that need several datagrams, in a stream with later writes to the same keys."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import trio

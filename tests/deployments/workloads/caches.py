@@ -1,7 +1,5 @@
 """Local caches of a source that every process can change."""
 
-from __future__ import annotations
-
 from tests.deployments.fleet import Process
 from tests.deployments.ledger import Write
 from tests.deployments.workloads.base import Workload

@@ -4,8 +4,6 @@ Every item is added once, so a value shows exactly which writes it reflects. A c
 item `n` by adding `(-2) ** n`, which makes every other change a decrement, and every sum unique.
 """
 
-from __future__ import annotations
-
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from unittest.mock import patch

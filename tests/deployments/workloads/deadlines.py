@@ -1,7 +1,5 @@
 """Names with deadlines: leases whose deadlines change, and quotas that all members write."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Personal data that one member writes, and that another member erases, often a moment later."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import trio

@@ -1,7 +1,5 @@
 """Increments of one sharded entry that overlap, as in a cache that counts requests."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Exact limiters, which must neither exceed their rates nor lose quota in a deployment."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A replicated map and a register, in which the last write wins."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from trio import current_time

@@ -1,7 +1,5 @@
 """Backups, and restores into the running cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Stocks that all members sell with `spend`, and that any member may drop meanwhile."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """A sharded map, whose reads must reflect every write that was acknowledged before them."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 

@@ -4,8 +4,6 @@ One rule covers all types: a member shows each item whose add it has seen, unles
 removed, and shows no item whose removal it has seen.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 

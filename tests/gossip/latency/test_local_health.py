@@ -1,7 +1,5 @@
 """The local health score and the detection of late timers."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie.gossip import Timing

@@ -1,7 +1,5 @@
 """Smoothed round-trip times and the timeouts derived from them."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Readiness of members that reach each other only through a third member."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie.gossip import Address

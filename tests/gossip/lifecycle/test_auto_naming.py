@@ -1,7 +1,5 @@
 """Members without a configured name start with the hostname and resolve conflicts by renaming."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie.gossip import Peer, QuorumView

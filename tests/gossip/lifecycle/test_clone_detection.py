@@ -1,7 +1,5 @@
 """When two processes run from copies of one data directory, the clone becomes a new member."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie.gossip import Peer

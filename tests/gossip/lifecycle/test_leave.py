@@ -1,7 +1,5 @@
 """A graceful leave is announced promptly, hands off the data, and is not treated as a failure."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the timing of periodic and urgent gossip rounds."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from coterie.gossip import Address, Timing

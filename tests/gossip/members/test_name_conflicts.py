@@ -1,7 +1,5 @@
 """Tests for two processes with the same name: both report the conflict, and neither fails."""
 
-from __future__ import annotations
-
 from coterie.gossip.effects import Readiness
 from tests.gossip.virtual_network import VirtualNetwork, address_of
 

@@ -1,7 +1,5 @@
 """Tests for the transmit-limited queue of membership updates."""
 
-from __future__ import annotations
-
 from coterie.gossip.members.rumors import Rumors
 
 

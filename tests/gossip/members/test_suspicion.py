@@ -1,7 +1,5 @@
 """Tests for the suspicion timeout as a function of the accusers."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie.gossip import Timing

@@ -1,7 +1,5 @@
 """Clusters for the tests of broadcasts and queries."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from coterie.gossip import (

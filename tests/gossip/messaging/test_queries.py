@@ -1,7 +1,5 @@
 """Tests for query filters, and for the reliable delivery of responses."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the queue of piggybacked events, and for sharing datagrams with rumors."""
 
-from __future__ import annotations
-
 from coterie.gossip.messaging.transmit_queue import MAX_QUEUED_EVENTS, TransmitQueue
 from coterie.gossip.wire.claims import encode_claim
 from coterie.gossip.wire.messages import Claims

@@ -1,7 +1,5 @@
 """Tests for piggybacking network coordinates on acks, and for estimating round-trip times."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie.gossip import Timing

@@ -1,7 +1,5 @@
 """Tests for fast failure detection when the operating system reports that a process exited."""
 
-from __future__ import annotations
-
 from tests.gossip.virtual_network import SECOND, WALL, VirtualNetwork, address_of
 
 DETECTION_TIME_S = 0.25

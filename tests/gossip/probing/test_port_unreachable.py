@@ -1,7 +1,5 @@
 """Tests for matching ICMP port unreachable errors to probes, and for rejecting forged errors."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

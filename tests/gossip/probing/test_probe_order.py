@@ -1,7 +1,5 @@
 """Tests for the coordinated ring order and for SWIM's randomized round-robin order."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests for direct probes, indirect probes and challenges over conflicting names."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie.gossip.latency.rtt import LATENCY_SAMPLES

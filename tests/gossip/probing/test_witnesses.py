@@ -1,7 +1,5 @@
 """Tests for witnesses, signed nacks, port unreachable errors and probes of suspects."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Components have independent random streams, and run only when they have work."""
 
-from __future__ import annotations
-
 from random import Random
 
 from coterie.gossip import Peer

@@ -1,7 +1,5 @@
 """Datagrams in the join form can be neither read nor forged without the secret."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Query filters and glob matching."""
 
-from __future__ import annotations
-
 import re
 import time
 

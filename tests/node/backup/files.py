@@ -1,7 +1,5 @@
 """Builds backup files without a node."""
 
-from __future__ import annotations
-
 from coterie.node.backup.backup import HEADER, BackupEncoder
 
 

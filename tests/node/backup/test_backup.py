@@ -1,7 +1,5 @@
 """Tests for the backup file format, and for online backup and restore in a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from io import BytesIO

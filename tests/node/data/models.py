@@ -2,7 +2,7 @@
 
 import html
 from datetime import UTC, datetime
-from typing import Annotated, Generic, TypeVar
+from typing import Annotated
 
 from pydantic import (
     AfterValidator,
@@ -11,12 +11,10 @@ from pydantic import (
     Field,
 )
 
-T = TypeVar("T")
-
 Escaped = Annotated[str, AfterValidator(html.escape)]
 
 
-class Box(BaseModel, Generic[T]):
+class Box[T](BaseModel):
     item: T
 
 

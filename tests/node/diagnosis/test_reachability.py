@@ -1,7 +1,5 @@
 """Tests for reachability responses and how they are combined."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import trio

@@ -1,7 +1,5 @@
 """After a pause, the driver processes queued datagrams before it fires timers."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

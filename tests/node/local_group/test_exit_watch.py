@@ -1,7 +1,5 @@
 """Tests for detecting killed processes of a local group through named pipes."""
 
-from __future__ import annotations
-
 import os
 from contextlib import asynccontextmanager, contextmanager
 

@@ -1,7 +1,5 @@
 """Tests for local groups (`Config.local`), in which processes on one host discover each other."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -1,7 +1,5 @@
 """The generated secret of a local group in its data directory."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

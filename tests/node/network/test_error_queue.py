@@ -4,8 +4,6 @@ Errors must be reported promptly, quote the original datagram, and never cause a
 be lost.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """`node.tags`: changes are atomic, and consecutive changes are sent together."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

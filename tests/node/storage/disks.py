@@ -1,7 +1,5 @@
 """Runs a `Disk` without a node."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The table layout is compact, and older databases are migrated to it atomically."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Runs `coterie sim run` in the test process."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie.cli.command import main

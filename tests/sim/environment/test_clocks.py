@@ -1,7 +1,5 @@
 """Tests for simulated clocks, including skew, drift and jumps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

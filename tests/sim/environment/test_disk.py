@@ -1,7 +1,5 @@
 """Tests for the durability and the faults of simulated disks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

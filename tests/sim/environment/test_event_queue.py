@@ -1,7 +1,5 @@
 """Tests for event ordering and for the validation of durations."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the properties that distinguish simulated hosts."""
 
-from __future__ import annotations
-
 from coterie.sim.environment.event_queue import SECOND, EventQueue
 from coterie.sim.environment.host import Host
 

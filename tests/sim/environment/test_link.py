@@ -1,7 +1,5 @@
 """Tests for the individual faults of a link. `test_network.py` covers the basic faults."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

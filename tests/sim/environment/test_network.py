@@ -1,7 +1,5 @@
 """Tests for the basic network faults, and for partitions and cuts."""
 
-from __future__ import annotations
-
 import math
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that random streams are reproducible and independent."""
 
-from __future__ import annotations
-
 from coterie.sim.environment.random_streams import derive_bytes, stream
 
 

@@ -1,7 +1,5 @@
 """Tests that the trace hash distinguishes any two different histories."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie.sim.environment.trace import Kind, Trace
