@@ -9,7 +9,7 @@ write that they have already seen stays deleted, even after its tombstone has be
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from coterie.crdt import CausalContext
 from coterie.crdt.core.codec import encode
@@ -23,9 +23,7 @@ from .requests import Parser, RequestType, ShardRequests
 from .transfers import MAX_TRANSFER_NS, ShardParts, encode_parts, parse_fetched, rpc_timeout
 from .write_messages import parse_confirmation
 
-T = TypeVar("T")
-
-Callback = Callable[[T | None], None]
+type Callback[T] = Callable[[T | None], None]
 """Receives the result of a request, or None if the member did not respond."""
 
 UNSEEN_SUMMARY = encode(Shard.KIND, Fragment({}, CausalContext([("backup", 1, 1)])))

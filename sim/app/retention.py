@@ -11,15 +11,13 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import chain
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from sortedcontainers import SortedKeyList
 
 from coterie.crdt.core.values import DELETED, pack
 from coterie.sim.app.wording import Shortened, abbreviate
 from coterie.sim.app.writes import AppWrite, Note
-
-E = TypeVar("E", AppWrite, Note)
 
 MAX_VALUE_BYTES = 400
 MAX_TABLE_ENTRIES = 2000

@@ -18,14 +18,12 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from ctypes import c_void_p
 from functools import cache
 from pathlib import Path
-from typing import TypeVar
 from urllib.parse import unquote
 
 from coterie.node.platform.windows.api import check, kernel32, security_attributes
 
 assert sys.platform == "win32"
 
-_T = TypeVar("_T")
 
 SHARED_DIRS: tuple[str, ...] = ()
 """The user's profile is always available, so a local group needs no other directory."""
@@ -83,7 +81,7 @@ def real_path(path: str | os.PathLike[str]) -> str:
         return os.path.abspath(path)
 
 
-def _retry[T](call: Callable[[], _T], *codes: int) -> _T:
+def _retry[T](call: Callable[[], T], *codes: int) -> T:
     """Return the result of `call`, and retry while it fails with one of the error `codes`."""
     for delay in _RETRY_DELAYS_SECONDS:
         try:
