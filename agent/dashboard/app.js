@@ -38,7 +38,9 @@ class App extends Component {
   state = { ...INITIAL_STATE, unknown: [] };
   number = 0;
   /** When the latest message arrived, which is the beginning of any gap in the events. */
-  heardAt = null;
+  heardAt = document.hidden ? new Date() : null;
+  /** The key of the latest shortcut, whose repetitions must neither act nor be typed. */
+  shortcutKey = null;
   pollers = Object.fromEntries(Object.entries(POLLED).map(([name, path]) =>
     [name, new Poller(() => read(path), (update) => this.onPolled(name, update), POLL_INTERVAL_MS)]));
 
@@ -65,9 +67,9 @@ class App extends Component {
   }
 
   /** Asks before a destructive `action`, and returns the answer. See `Confirmation`. */
-  confirm = (action, what) => new Promise((resolve) => {
+  confirm = (action, what, alternative) => new Promise((resolve) => {
     const onAnswer = (answer) => this.setState({ question: null }, () => resolve(answer));
-    this.setState({ question: { action, what, onAnswer } });
+    this.setState({ question: { action, what, alternative, onAnswer } });
   });
 
   /** Closes the stream, forgets all that the agent has sent, and shows the login form. */
@@ -75,7 +77,6 @@ class App extends Component {
     this.live.stop();
     for (const poller of Object.values(this.pollers)) poller.stop();
     this.state.question?.onAnswer(false);
-    this.heardAt = null;
     this.setState({ ...INITIAL_STATE, login: reason });
   }
 
@@ -94,6 +95,8 @@ class App extends Component {
       if (this.state.login === null) this.endLogin(fields.token_file ? `Enter the token in ${fields.token_file}` : reason);
     });
     document.addEventListener("keydown", (event) => {
+      if (event.repeat && event.key === this.shortcutKey) return event.preventDefault();
+      this.shortcutKey = null;
       const field = event.target.closest("input, textarea, select");
       const isFilter = field?.type === "search";
       // The browser clears a non-empty search field on Escape, so keep the focus in that case.
@@ -101,7 +104,9 @@ class App extends Component {
       if (event.key === "ArrowDown" && isFilter && focusFirstRow(field)) event.preventDefault();
       const typing = field || event.target.closest("dialog");
       if (typing || event.ctrlKey || event.metaKey || event.altKey) return;
-      if (this.handleShortcut(event.key)) event.preventDefault();
+      if (!this.handleShortcut(event.key)) return;
+      this.shortcutKey = event.key;
+      event.preventDefault();
     });
   }
 
@@ -189,7 +194,7 @@ class App extends Component {
         <${Caches} ...${polled.caches} />
         <${Data} live=${live} />
       </main>
-      ${selected && html`<${MemberDialog} key=${selected.name} member=${selected} onClose=${onClose} />`}
+      ${selected && html`<${MemberDialog} key=${selected.name} member=${selected} hasLostData=${live.losses.includes(selected.name)} onClose=${onClose} />`}
       ${service && html`<${ServiceDialog} key=${service} name=${service} onClose=${onClose} />`}
       ${topic !== null && html`<${PresenceDialog} key=${topic} topic=${topic} onClose=${onClose} />`}
       ${dialog === "diagnostics" && html`<${DiagnosticsDialog} application=${live.application} onClose=${onClose} />`}

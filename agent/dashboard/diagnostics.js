@@ -1,7 +1,7 @@
 // The diagnostics dialog.
 
 import { read } from "./agent.js";
-import { formatCommand } from "./formats.js";
+import { formatAgentCommand } from "./formats.js";
 import { Loader } from "./loading.js";
 import { Dialog, StatusIcon, html } from "./page.js";
 
@@ -23,8 +23,7 @@ export class DiagnosticsDialog extends Loader {
 
   render({ application, onClose }, { data }) {
     const { findings, notes } = data ?? {};
-    const options = application || location.host === "127.0.0.1:7848" ? [] : ["--agent", location.origin];
-    const withApplication = (text) => text.replace(CLIENT_COMMAND, () => formatCommand(application, options));
+    const withApplication = (text) => text.replace(CLIENT_COMMAND, () => formatAgentCommand(application, []));
     const list = (items, kind) => html`<ul class="plain ${kind}">${items.map(({ check, what, remedy }) => html`<li>
       <p>${kind === "findings" && html`<${StatusIcon} state="suspect" /> `}<b>${check}</b>: ${withApplication(what)}</p>
       ${remedy && html`<p class="soft">Try: ${withApplication(remedy)}</p>`}

@@ -42,16 +42,19 @@ export class Editor {
   }
 
   /** Sends `edit`, which has a `method`, `path`, `query` and `body`, and says `what` it does. Only the
-   * `version` may be replaced, if there is one. `onSaved` is called at its success, even that of a retry. */
+   * `version` may be replaced, if there is one. `onSaved` is called at its success, even that of a retry.
+   * `onUnknown` is called if there is no answer, and `onConflict` if a retry finds another version. */
   async send({ version, ...edit }) {
     const headers = { "Idempotency-Key": randomKey(), Prefer: "return=minimal", ...version && { "Coterie-Version": version } };
-    const sent = { ...edit, headers, onRetried: () => this.text.endsWith(RETRY_ADVICE) && this.show("saved", `Done: ${edit.what}`) };
+    const sent = { ...edit, headers, onRetried: (state, text) => this.latest === sent && this.state === "failed" && this.show(state, text) };
+    this.latest = sent;
     try {
       await request(sent.method, sent.path, sent);
     } catch (problem) {
       if (!isUnanswered(problem)) throw problem;
       this.owner.context.onUnknown(sent);
-      throw new Error(`${problem.message}. ${RETRY_ADVICE}`);
+      edit.onUnknown?.();
+      throw new Error(`${problem.message}. The change may still take effect. Retry, at the top of the page, applies it only once.`);
     }
     this.show("saved", `Done: ${edit.what}`);
     edit.onSaved?.();
@@ -62,30 +65,33 @@ export class Editor {
   }
 }
 
-const RETRY_ADVICE = "The change may still take effect. Retry, at the top of the page, applies it only once.";
-
 /** Repeats the request `sent`, and returns the outcome as text, or null if it is still unknown. */
 export async function retry(sent) {
-  try {
-    await request(sent.method, sent.path, sent);
-  } catch (problem) {
-    // These responses say nothing about the first request.
-    const isUndecided = problem.status === 401 || problem.status === 403 || problem.fields.in_progress;
-    return isUndecided || isUnanswered(problem) ? null : `Failed: ${sent.what}: ${problem.message}`;
+  const problem = await request(sent.method, sent.path, sent).then(() => null, (problem) => problem);
+  // A force leave keeps no record of its key, and refuses a member that has left.
+  if (!problem || problem.fields.has_left) {
+    sent.onRetried("saved", `Done: ${sent.what}`);
+    sent.onSaved?.();
+    return `Done: ${sent.what}`;
   }
-  sent.onRetried();
-  sent.onSaved?.();
-  return `Done: ${sent.what}`;
+  // These responses say nothing about the first request.
+  if (problem.status === 401 || problem.status === 403 || problem.fields.in_progress || isUnanswered(problem)) return null;
+  const failure = `Failed: ${sent.what}: ${problem.message}`;
+  sent.onRetried("failed", failure);
+  if (problem.status === 412) await sent.onConflict?.().catch(() => {});
+  return failure;
 }
 
-/** Asks whether to perform `action`, which destroys what `what` describes. */
-export function Confirmation({ action, what, onAnswer }) {
+/** Asks whether to perform `action`, which destroys what `what` describes. The answer is "yes", the
+ * label of the `alternative` if there is one, or "" to cancel. */
+export function Confirmation({ action, what, alternative, onAnswer }) {
   const close = (event) => event.target.closest("dialog").close(event.target.value);
-  return html`<${Dialog} title="${action}?" onClose=${(event) => onAnswer(event.target.returnValue === "yes")}>
+  return html`<${Dialog} title="${action}?" onClose=${(event) => onAnswer(event.target.returnValue)}>
     <p class="question">${what}</p>
     <footer>
       <button autofocus onClick=${close}>Cancel</button>
       <button class="danger" value="yes" onClick=${close}>Yes, ${action.toLowerCase()}</button>
+      ${alternative && html`<button class="danger" value=${alternative} onClick=${close}>${alternative}</button>`}
     </footer>
   <//>`;
 }

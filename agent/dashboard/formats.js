@@ -79,4 +79,8 @@ export const formatVariable = (name, value) => (isWindows ? `$env:${name} = "${v
 export const formatCommand = (application, words) =>
   ["coterie", ...(application ? ["--application", application] : []), ...words].map(shellQuote).join(" ");
 
+/** Returns a command that reaches this agent from any shell on its host. */
+export const formatAgentCommand = (application, words) =>
+  formatCommand(application, application || location.host === "127.0.0.1:7848" ? words : ["--agent", location.origin, ...words]);
+
 export const formatTime = (date) => date.toLocaleTimeString("en-GB");

@@ -54,7 +54,8 @@ function Label({ member, position, crowded }) {
   const anchor = upright ? "middle" : left ? "end" : "start";
   const x = upright ? 0 : left ? -12 : 12;
   const y = upright ? (Math.sin(position.angle) < 0 ? -32 : 26) : crowded ? 5 : 0;
-  const name = member.name.length > 22 ? `${member.name.slice(0, 20)}…` : member.name;
+  // The names of pods differ only at their end.
+  const name = member.name.length > 22 ? `${member.name.slice(0, 11)}…${member.name.slice(-9)}` : member.name;
   return html`<text transform=${rotation} text-anchor=${anchor} x=${x} y=${y}>
     <tspan class="name">${name}</tspan>
     ${crowded || member.rtt === null

@@ -1,6 +1,6 @@
 // The page header, whose headline shows the most urgent problem, and the notice of lost data.
 
-import { allOf, formatBytes, formatCommand, formatList, pluralize } from "./formats.js";
+import { allOf, formatBytes, formatAgentCommand, formatList, pluralize } from "./formats.js";
 import { StatusIcon, html } from "./page.js";
 import { statusOf } from "./services.js";
 
@@ -78,7 +78,7 @@ export function Header({ live, agreement, unreached, services, lost, onKey, onLo
 /** Names the members with which data was lost, and gives the remedy. */
 export function LossNotice({ losses, application }) {
   if (!losses.length) return null;
-  const command = formatCommand(application, ["force-leave", ...losses.slice(0, MAX_LISTED_LOSSES)]);
+  const command = formatAgentCommand(application, ["force-leave", ...losses.slice(0, MAX_LISTED_LOSSES)]);
   return html`<section class="notice" role="alert">
     <h2>Data was lost with ${formatList(losses, MAX_LISTED_LOSSES)}</h2>
     <p>Restore a backup of this cluster if entries are missing. Only if these members are listed as alive

@@ -7,7 +7,7 @@ import { Graph } from "./graph.js";
 import { Loader } from "./loading.js";
 import { Component, Dialog, Status, StatusIcon, createRef, html, moveFocus, tabStop } from "./page.js";
 
-const MAX_GRAPH_MEMBERS = 60; // Larger clusters default to the table.
+const MAX_GRAPH_MEMBERS = 30; // Larger clusters default to the table.
 const MAX_PHONE_GRAPH_MEMBERS = 7; // More members would be too close together for a finger.
 const MAX_TABLE_ROWS = 500;
 const STATE_ORDER = ["failed", "suspect", "alive", "left"]; // Most urgent first.
@@ -95,9 +95,11 @@ export class MemberDialog extends Loader {
   forceLeave = () => this.editor.run(async () => {
     const { name } = this.props.member;
     const { confirm } = this.context;
-    const edit = { method: "POST", path: `${this.path}/force-leave`, what: `force ${name} to leave`, onSaved: () => this.dialog.current?.close() };
+    const close = () => this.dialog.current?.close();
+    const edit = { method: "POST", path: `${this.path}/force-leave`, what: `force ${name} to leave`, onSaved: close, onUnknown: close };
+    const report = this.props.hasLostData ? " This also dismisses the report of the data that was lost with it." : "";
     const what = `This removes 1 member, ${name}, from the cluster. Do this only if it has stopped permanently. The others
-      take over its bounded-counter rights, which can be spent twice if it is merely cut off.`;
+      take over its bounded-counter rights, which can be spent twice if it is merely cut off.${report}`;
     if (!await confirm("Force leave", what)) return;
     await this.editor.send(edit).catch(async (problem) => {
       if (!problem.fields?.shards) throw problem;

@@ -5,7 +5,7 @@
 
 import { read } from "./agent.js";
 import { Field, discardIfUnchanged, drafts } from "./drafts.js";
-import { formatValue, parseExactly } from "./formats.js";
+import { formatTime, formatValue, parseExactly } from "./formats.js";
 import { Component, Ttl, createRef, html } from "./page.js";
 
 /** Converts user input to JSON. A string needs no quotes unless it starts like JSON. */
@@ -37,9 +37,9 @@ export const draftId = (place, key) => (key === undefined ? `${place} value` : `
 /** Returns the keys of the map at `place` whose entries have a draft. */
 export const draftedKeys = (place) => [...drafts.keys()].filter((id) => id.startsWith(`${place}/`)).map((id) => id.slice(place.length + 1));
 
-function Conflict({ current, mine, onReplace, onDiscard }) {
+function Conflict({ current, time, mine, onReplace, onDiscard }) {
   return html`<div class="conflict" role="alert">
-    <p class="problem">Not saved. ${current.entries ? "The value is now:" : "The value has expired or was deleted. A new one does not expire."}
+    <p class="problem">Not saved. ${current.entries ? `At ${time}, the value was:` : "The value has expired or was deleted. A new one does not expire."}
       ${" "}<${Ttl} seconds=${current.ttl} /></p>
     ${current.entries > 0 && (current.rows ?? [current]).map(({ text }) => html`<pre class="text">${text}</pre>`)}
     <p>Your value:</p><pre class="text">${mine}</pre>
@@ -65,7 +65,9 @@ export class ValueForm extends Component {
   }
 
   /** Puts `text` into the field, as a draft of the version that is shown. */
-  begin(text) {
+  async begin(text) {
+    const isTyped = drafts.has(this.draft) && drafts.get(this.draft).text !== text;
+    if (isTyped && !await this.context.confirm("Discard", "This replaces the text that you have typed with the stored value.")) return;
     drafts.set(this.draft, { text, version: this.props.shown.version });
     this.setState({ conflict: null }, () => this.form.current.value.focus());
   }
@@ -86,15 +88,18 @@ export class ValueForm extends Component {
       const isOwn = (saved?.rows ?? [saved]).every((each) => each?.text === formatValue(parseExactly(asJson(text))));
       if (isOwn && drafts.has(this.draft)) drafts.get(this.draft).version = saved.version;
     };
-    let current = await readCurrent(place, key);
-    try {
-      if (version || !current.entries) return await this.context.editor.send({ ...keepingTtl(edit, current), version: version ?? current.version, onSaved: finish });
-    } catch (problem) {
-      if (problem.status !== 412) throw problem;
-      current = await readCurrent(place, key);
-    }
-    this.setState({ conflict: { current, text, key } }, () => this.form.current?.querySelector(".conflict")?.scrollIntoView({ block: "nearest" }));
+    const onConflict = async () => this.showConflict(await readCurrent(place, key), text, key);
+    const current = await readCurrent(place, key);
+    if (!version && current.entries) return this.showConflict(current, text, key);
+    await this.context.editor.send({ ...keepingTtl(edit, current), version: version ?? current.version, onSaved: finish, onConflict })
+      .catch((problem) => (problem.status === 412 ? onConflict() : Promise.reject(problem)));
   });
+
+  /** Shows `current` with its time. It is not kept up to date, because Replace must name a value that the user has read. */
+  showConflict(current, text, key) {
+    const conflict = { current, time: formatTime(new Date()), text, key };
+    this.setState({ conflict }, () => this.form.current?.scrollIntoView({ block: "nearest" }));
+  }
 
   submit = (event) => {
     event.preventDefault();
@@ -116,7 +121,7 @@ export class ValueForm extends Component {
         placeholder="text or JSON" aria-label="Value" />
       <button>${action}</button>
       ${children}
-      ${conflict && html`<${Conflict} key=${conflict.current.version} current=${conflict.current} mine=${conflict.text} onDiscard=${this.discard}
+      ${conflict && html`<${Conflict} key=${conflict.current.version} current=${conflict.current} time=${conflict.time} mine=${conflict.text} onDiscard=${this.discard}
         onReplace=${() => this.save(conflict.text, conflict.key, conflict.current.version)} />`}
     </form>`;
   }

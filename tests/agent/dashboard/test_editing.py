@@ -150,7 +150,7 @@ def test_open_entry_follows_changes_and_never_overwrites_them(tab, agent):
     enter(tab, ".entry textarea", "mine")
     put(agent, "maps", "shared", "k", value=3)
     tab.click(".entry button", "Put")
-    tab.wait_for_text("The value is now:", ".conflict")
+    tab.wait_for_text("the value was:", ".conflict")
     assert conflicting_values(tab) == ["3", "mine"]
     assert (get(agent, "maps", "shared", "k"), field_value(tab, ".entry textarea")) == (3, "mine")
     tab.click(".conflict button", "Discard")
@@ -404,3 +404,73 @@ def test_draft_outlasts_the_deletion_of_its_entry(tab, agent):
     agent.client.request("DELETE", "v1", "maps", "drafts", "a")
     tab.wait_for_text("has been deleted", ".value-pane")
     assert field_value(tab, ".entry textarea") == "mine"
+
+
+def lose_next_write(tab, *, is_sent):
+    """Make the page's next write fail without a response, before or after it is sent."""
+    tab.value(f"""{{
+        const send = window.fetch;
+        window.fetch = async (url, options) => {{
+            if (options.method === "GET") return send(url, options);
+            window.fetch = send;
+            if ({json.dumps(is_sent)}) await send(url, options);
+            throw new TypeError("lost");
+        }};
+    }}""")
+
+
+def test_every_answer_to_a_deletion_names_a_version(tab, agent):
+    put(agent, "registers", "restless", value="v1")
+    open_new(tab, "restless", "register")
+    tab.click(".value-pane header button", "Delete")
+    for seen, newer in (("v1", "v2"), ("v2", "v3")):
+        tab.wait_for_text(seen, ".question")
+        put(agent, "registers", "restless", value=newer)
+        tab.click("dialog button", "Yes")
+    tab.wait_for_text("v3", ".question")
+    put(agent, "registers", "restless", value="v4")
+    tab.click("dialog button", "even if it changes again")
+    tab.wait_for_text('Deleted "restless"', "#data")
+
+
+def test_retry_of_an_earlier_edit_leaves_the_status_of_the_latest(tab):
+    open_new(tab, "two unknown", "counter")
+    for amount in ("1", "50"):
+        enter(tab, ".value-pane [name=amount]", amount)
+        lose_next_write(tab, is_sent=False)
+        tab.press("Enter", 13)
+        tab.wait_for_text(f"unknown: add {amount} to", ".banners")
+    tab.click(".unknown button", "Retry")
+    tab.wait_for_text("Done: add 1 to", ".outcome")
+    assert "may still take effect" in tab.text(".result")
+
+
+def test_retry_that_meets_another_value_shows_the_conflict(tab, agent):
+    put(agent, "registers", "retried", value="old")
+    open_new(tab, "retried", "register")
+    enter(tab, ".value-pane textarea", "mine")
+    lose_next_write(tab, is_sent=False)
+    tab.press("Enter", 13)
+    tab.wait_for_text("may still take effect", ".result")
+    put(agent, "registers", "retried", value="theirs")
+    tab.click(".unknown button", "Retry")
+    until(lambda: conflicting_values(tab) == ['"theirs"', "mine"])
+    assert "may still take effect" not in tab.text(".result")
+
+
+def test_edit_asks_before_it_replaces_typed_text(tab, agent):
+    put(agent, "registers", "typed over", value="stored")
+    open_new(tab, "typed over", "register")
+    enter(tab, ".value-pane textarea", "typed")
+    tab.click(".value-pane button", "Edit")
+    tab.click("dialog button", "Cancel")
+    until(lambda: not tab.text("dialog"))
+    assert field_value(tab, ".value-pane textarea") == "typed"
+
+
+def test_held_shortcut_acts_once(tab):
+    tab.press("m", 77, repeats=5)
+    assert tab.value("[document.activeElement.type, document.activeElement.value]") == [
+        "search",
+        "",
+    ]

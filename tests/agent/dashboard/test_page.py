@@ -135,7 +135,7 @@ def test_dashboard_reports_lost_data_until_it_is_dismissed(chromium, console_err
         kill_with_shards(victim)
         tab.wait_for_text("Data was lost with web(2)", ".notice[role=alert]")
         assert "Restore a backup" in tab.text(".notice")
-        assert tab.text(".notice code") == "coterie force-leave 'web(2)'"
+        assert tab.text(".notice code") == f"coterie --agent {survivor.http} force-leave 'web(2)'"
         start(victim, survivor)
         tab.wait_for_text("All 3 members are alive, but data was lost", "h1")
         survivor.client.request("POST", "v1", "members", victim.name, "force-leave")
@@ -478,7 +478,7 @@ def test_every_data_type_can_be_edited(tab, agents, console_errors):
     wait_for_value(0, "bounded", "stock")
     tab.wait_for_text("rights to subtract 0", ".value-pane")
     tab.click(".value-pane button", "Subtract")
-    tab.wait_for_text("rights to 0 only", ".result")
+    tab.wait_for_text("hold less than 1", ".result")
     assert "409" in console_errors.pop()["entry"]["text"]
     open_new(tab, "on", "flag")
     tab.click(".value-pane button", "Turn on")
