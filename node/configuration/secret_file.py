@@ -17,7 +17,7 @@ from coterie.gossip.encryption.keyring_sync import KeyringSync
 from coterie.node.concurrency.node_lock import uninterrupted
 from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
 from coterie.node.configuration.key_derivation import as_key, cluster_key
-from coterie.node.configuration.loading import FileSecret, file_version, read_file_secret
+from coterie.node.configuration.secrets import FileSecret, file_version, read_file_secret
 from coterie.node.errors import ConfigError
 from coterie.node.logs.events import log_event
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from coterie.node import platform
 from coterie.node.data.user_text import decode_text
+from coterie.node.errors import ConfigError
 
 MAX_FILE_BYTES = 16 * 1024 * 1024
 """The default size limit of a file that is read whole."""
@@ -19,14 +20,14 @@ MAX_FILE_BYTES = 16 * 1024 * 1024
 def expand_home(path: str, base: str | Path = ".") -> str:
     """Replace a leading ``~`` or ``~user`` in `path` with the home directory.
 
-    Earlier releases took ``~`` literally and may have created a directory of that name in `base`.
-    If there is one, `path` is returned unchanged, unless only the expanded path exists.
+    Raises:
+        ConfigError: The path also exists literally in `base`, so it may mean either.
     """
     expanded = os.path.expanduser(path)
-    if expanded == path or not os.path.isdir(Path(base, Path(path).parts[0])):
-        return expanded
-    is_only_in_home = os.path.exists(expanded) and not os.path.exists(Path(base, path))
-    return expanded if is_only_in_home else path
+    literal = os.path.abspath(Path(base, path))
+    if expanded != path and os.path.exists(literal):
+        raise ConfigError(path, f"may mean {expanded!r} or {literal!r}", remedy="use a full path")
+    return expanded
 
 
 def read_bytes(path: str | Path, max_bytes: int = MAX_FILE_BYTES) -> bytes:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from coterie.node import platform
 from coterie.node.configuration.config import Config, resolve_data_dir
-from coterie.node.configuration.loading import FileSecret, file_version
+from coterie.node.configuration.secrets import FileSecret, file_version
 from coterie.node.errors import StartError
 from coterie.node.local_group.shared_data_dir import SharedDataDir
 from coterie.node.storage.files import is_encrypted_with

@@ -4,9 +4,10 @@ import pytest
 import trio
 
 from coterie.crdt import CrdtError, GCounter
-from coterie.node import BackupError
+from coterie.node import BackupError, internal_api
 from coterie.sim.app import SimulatedCluster
 from tests.node.simulated import simulated
+from tests.node.stock import stock_up, try_spend
 
 
 async def share(cluster, name="stock"):
@@ -200,3 +201,65 @@ async def test_undelete_charges_no_old_sale_to_a_new_stock(tmp_path):
             await cluster["n0"].restore(tmp_path / "backup", undelete=True)
         await cluster.converged()
         assert values(cluster) == {50}
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@simulated
+async def test_drop_wins_against_a_holder_that_is_cut_off(restarts):
+    async with SimulatedCluster(3) as cluster:
+        await stock_up(cluster, "n2", 100)
+        cluster.partition({"n2"})
+        cluster["n0"].drop("stock")
+        cluster["n0"].bounded("stock").increment(5)
+        if restarts:
+            cluster.crash("n2")
+            await (await cluster.restart("n2")).wait_ready()
+            await trio.sleep(5)
+        cluster["n2"].bounded("stock").decrement()
+        cluster.heal()
+        await cluster.converged()
+        cluster["n2"].bounded("stock").increment(2)
+        await trio.sleep(60)
+        assert [cluster[name].bounded("stock").rights for name in cluster.names] == [5, 0, 2]
+        assert not internal_api.peer(cluster["n1"]).store.timed_names
+
+
+@simulated
+async def test_drop_does_not_free_the_sales_from_a_stock_that_it_has_not_seen():
+    async with SimulatedCluster(3) as cluster:
+        await stock_up(cluster, "n2", 1)
+        cluster.partition({"n0"})
+        cluster["n0"].drop("stock")
+        cluster["n1"].bounded("stock").increment(100)
+        await trio.sleep(1)
+        assert await try_spend(cluster["n2"], 101) == 101
+        cluster.heal()
+        await trio.sleep(30)
+        assert [cluster[name].bounded("stock").rights for name in cluster.names] == [0, 0, 0]
+
+
+@simulated
+async def test_dropped_gcounter_keeps_only_the_counts_of_new_writers():
+    async with SimulatedCluster(3) as cluster:
+        cluster["n1"].open_value("g", GCounter).increment(100)
+        await cluster.converged()
+        cluster["n0"].drop("g")
+        cluster["n1"].open_value("g", GCounter).increment(1)
+        cluster["n2"].open_value("g", GCounter).increment(10)
+        await trio.sleep(1)
+        cluster["n1"].open_value("g", GCounter).increment(2)
+        await trio.sleep(60)
+        assert {cluster[name].open_value("g", GCounter).value for name in cluster.names} == {12}
+
+
+@simulated
+async def test_backup_from_the_middle_of_a_drop_leaves_a_later_stock_alone(tmp_path):
+    async with SimulatedCluster(2) as cluster:
+        await stock_up(cluster, "n1", 100)
+        cluster["n0"].drop("stock")
+        await cluster["n0"].backup(tmp_path / "backup")
+        await trio.sleep(60)
+        await stock_up(cluster, "n1", 7)
+        await cluster["n0"].restore(tmp_path / "backup")
+        await trio.sleep(60)
+        assert cluster["n1"].bounded("stock").rights == 7

@@ -1,4 +1,4 @@
-"""Tests rights on demand, drops of counters and extensions during an outage, with whole nodes."""
+"""Tests rights on demand with whole nodes."""
 
 import asyncio
 from contextlib import suppress
@@ -9,23 +9,12 @@ from random import Random
 import pytest
 import trio
 
-from coterie.crdt import CrdtError, GCounter, InsufficientRights
-from coterie.node import AsyncioNode, BlockingNode, Config, NodeError, internal_api
+from coterie.crdt import CrdtError
+from coterie.node import AsyncioNode, BlockingNode, Config, internal_api
 from coterie.sim import Faults
 from coterie.sim.app import SimulatedCluster, run
 from tests.node.simulated import simulated
-
-
-async def stock_up(cluster, name, count):
-    cluster[name].bounded("stock").increment(count)
-    await cluster.converged()
-
-
-async def try_spend(node, n=1):
-    with suppress(InsufficientRights):
-        await node.spend("stock", n)
-        return n
-    return 0
+from tests.node.stock import stock_up, try_spend
 
 
 @simulated
@@ -280,139 +269,3 @@ def test_stock_is_sold_exactly_once_despite_partitions_and_kills(seed):
     run(main, seed=seed)
     # A kill can come between the commit of a sale and its confirmation.
     assert 150 - 3 * 8 <= sold <= 150
-
-
-# Drops.
-
-
-@pytest.mark.parametrize("restarts", [False, True])
-@simulated
-async def test_drop_wins_against_a_holder_that_is_cut_off(restarts):
-    async with SimulatedCluster(3) as cluster:
-        await stock_up(cluster, "n2", 100)
-        cluster.partition({"n2"})
-        cluster["n0"].drop("stock")
-        cluster["n0"].bounded("stock").increment(5)
-        if restarts:
-            cluster.crash("n2")
-            await (await cluster.restart("n2")).wait_ready()
-            await trio.sleep(5)
-        cluster["n2"].bounded("stock").decrement()
-        cluster.heal()
-        await cluster.converged()
-        cluster["n2"].bounded("stock").increment(2)
-        await trio.sleep(60)
-        assert [cluster[name].bounded("stock").rights for name in cluster.names] == [5, 0, 2]
-        assert not internal_api.peer(cluster["n1"]).store.timed_names
-
-
-@simulated
-async def test_drop_does_not_free_the_sales_from_a_stock_that_it_has_not_seen():
-    async with SimulatedCluster(3) as cluster:
-        await stock_up(cluster, "n2", 1)
-        cluster.partition({"n0"})
-        cluster["n0"].drop("stock")
-        cluster["n1"].bounded("stock").increment(100)
-        await trio.sleep(1)
-        assert await try_spend(cluster["n2"], 101) == 101
-        cluster.heal()
-        await trio.sleep(30)
-        assert [cluster[name].bounded("stock").rights for name in cluster.names] == [0, 0, 0]
-
-
-@simulated
-async def test_dropped_gcounter_keeps_only_the_counts_of_new_writers():
-    async with SimulatedCluster(3) as cluster:
-        cluster["n1"].open_value("g", GCounter).increment(100)
-        await cluster.converged()
-        cluster["n0"].drop("g")
-        cluster["n1"].open_value("g", GCounter).increment(1)
-        cluster["n2"].open_value("g", GCounter).increment(10)
-        await trio.sleep(1)
-        cluster["n1"].open_value("g", GCounter).increment(2)
-        await trio.sleep(60)
-        assert {cluster[name].open_value("g", GCounter).value for name in cluster.names} == {12}
-
-
-@simulated
-async def test_drop_is_plain_while_a_member_runs_an_earlier_release(monkeypatch):
-    monkeypatch.setattr("coterie.gossip.expiry.name_expiry.DROP_PROTOCOL", 99)
-    async with SimulatedCluster(2) as cluster:
-        await stock_up(cluster, "n1", 100)
-        cluster["n0"].drop("stock")
-        cluster["n1"].bounded("stock").decrement()
-        await cluster.converged()
-        assert cluster["n0"].bounded("stock").value == 99
-
-
-@simulated
-async def test_backup_from_the_middle_of_a_drop_leaves_a_later_stock_alone(tmp_path):
-    async with SimulatedCluster(2) as cluster:
-        await stock_up(cluster, "n1", 100)
-        cluster["n0"].drop("stock")
-        await cluster["n0"].backup(tmp_path / "backup")
-        await trio.sleep(60)
-        await stock_up(cluster, "n1", 7)
-        await cluster["n0"].restore(tmp_path / "backup")
-        await trio.sleep(60)
-        assert cluster["n1"].bounded("stock").rights == 7
-
-
-# Deadlines and TTLs.
-
-
-@pytest.mark.parametrize("last", [30, None])
-@simulated
-async def test_extensions_made_in_time_undo_an_expiry_on_the_other_side(last):
-    async with SimulatedCluster(3) as cluster:
-        cluster["n0"].set("cart").add("tea")
-        for seconds in (20, 30):
-            cluster["n0"].expire("cart", seconds)
-        await cluster.converged()
-        cluster.partition({"n0"})
-        for _ in range(4):
-            await trio.sleep(15)
-            cluster["n0"].expire("cart", 30)
-        cluster["n0"].expire("cart", None)
-        if last:
-            cluster["n0"].expire("cart", last)
-        cluster["n1"].set("cart").add("milk")
-        await trio.sleep(5)
-        cluster.heal()
-        await trio.sleep(15)
-        assert all(cluster[name].set("cart") == {"tea", "milk"} for name in cluster.names)
-
-
-@simulated
-async def test_expired_entry_reveals_no_deleted_put():
-    async with SimulatedCluster(3) as cluster:
-        await cluster["n0"].sharded("s").put("ann", "guest")
-        await cluster.converged()
-        cluster.partition({"n2"})
-        await trio.sleep(20)
-        cluster["n2"].map("m")["ann"] = "admin"
-        await cluster["n2"].sharded("s").put("ann", "admin")
-        await trio.sleep(1)
-        cluster["n0"].map("m")["ann"] = "guest"
-        del cluster["n0"].map("m")["ann"]
-        await cluster["n0"].sharded("s").delete("ann")
-        cluster["n0"].map("m").put("ann", "blocked", ttl=5)
-        await cluster["n0"].sharded("s").put("ann", "blocked", ttl=5)
-        await trio.sleep(600)
-        cluster.heal()
-        await trio.sleep(120)
-        for name in cluster.names:
-            assert cluster[name].map("m").get("ann") is None
-            assert await cluster[name].sharded("s").get("ann") is None
-
-
-# Exact limiters.
-
-
-@simulated
-async def test_exact_limiter_raises_only_outside_of_expected():
-    async with SimulatedCluster(2, expected=["n0", "old-1", "old-2"]) as cluster:
-        await cluster.converged()
-        assert not await cluster["n0"].exact_limiter("mail", rate=9, per=60).hit()
-        with pytest.raises(NodeError, match="HostAgent"):
-            await cluster["n1"].exact_limiter("mail", rate=9, per=60).hit()

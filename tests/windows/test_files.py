@@ -17,7 +17,7 @@ from coterie.agent.auditing.log import AuditLog
 from coterie.agent.auditing.salts import Salts
 from coterie.node import ConfigError, StartError, platform
 from coterie.node.configuration.key_derivation import new_secret
-from coterie.node.configuration.loading import read_secret
+from coterie.node.configuration.secrets import read_secret
 from coterie.node.local_group.runtime_dirs import group_directories
 from coterie.node.storage.atomic_file import AtomicFile
 from coterie.node.storage.disk import Disk, read_records

@@ -13,7 +13,7 @@ from coterie.agent.auditing.salts import Salts
 from coterie.cli.subcommands.render import write_output
 from coterie.gossip import Address
 from coterie.node import platform
-from coterie.node.configuration.loading import read_secret
+from coterie.node.configuration.secrets import read_secret
 from coterie.node.local_group.group import SharedKeyring
 from coterie.node.local_group.runtime_dirs import group_directories, is_private, make_private
 from coterie.node.logs.events import event_of
