@@ -1,7 +1,7 @@
 """Measures replication between real agents over emulated links, compared with TCP.
 
 Every trial builds its own network, runs TCP over it, and then runs the agents over it. The method
-is described in docs/explanation/benchmarks.md.
+is described in docs/internals/scaling.md.
 """
 
 import json

@@ -6,6 +6,17 @@
 Start the script in several terminals. Every process prints the messages that arrive in the
 `to-cluster` queue, and command-line arguments are sent to the `from-cluster` queue. If you restart
 the broker or kill the leader, no message is lost, although some may be delivered twice.
+
+* Make consumers idempotent. An outgoing duplicate has the same `message_id`.
+* Incoming messages keep the queue's order. Outgoing messages are ordered by the senders' clocks.
+* During a partition, both leaders may publish earlier outgoing messages, and an incoming message
+  reaches only one side.
+* If `send` raises `SyncTimeout`, the message is still queued. Do not send it again.
+* While the broker is down, outgoing messages accumulate in every member's memory. They are lost if
+  all members exit without a data directory.
+* A message that is too large for a broadcast goes to the queue's dead-letter exchange, if any.
+* The leader handles one message at a time, and waits up to 5 s for an unresponsive member. For
+  higher throughput, let workers consume the queue directly.
 """
 
 import os

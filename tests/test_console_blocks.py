@@ -24,6 +24,7 @@ NOT_RUN = {
     ("agents.md", "systemctl"): "needs root and systemd",
     ("backups.md", "$ coterie"): "has its own test, which also causes each accident",
     ("benchmarks.md", "coterie bench"): "takes between three minutes and an hour",
+    ("failure-detection.md", "coterie bench"): "takes several minutes",
     ("caches.md", "--application shop caches"): "needs a web application",
     ("coordination.md", "$ celery"): "needs Celery and a broker",
     ("first-cluster.md", "pip install"): "needs a package index",

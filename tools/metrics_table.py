@@ -14,8 +14,8 @@ from coterie.node.configuration.key_derivation import new_secret
 PAGE = Path(__file__).parent.parent / "docs" / "reference" / "metrics.md"
 
 HEADER = """\
-| Name | Type | Description |
-| --- | --- | --- |
+| Name | Type |
+| --- | --- |
 """
 
 
@@ -38,7 +38,7 @@ async def read_rows(data_dir: str) -> list[str]:
     rows = []
     for name, _values, *labels in (call.args for call in spy.call_args_list):
         selector = f"{name}{{{', '.join(labels)}}}" if labels else name
-        rows.append(f"| `{selector}` | {kinds[name]} | {metrics.HELP_TEXTS[name]} |\n")
+        rows.append(f"| `{selector}` | {kinds[name]} |\n")
     return rows
 
 

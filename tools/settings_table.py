@@ -86,7 +86,8 @@ def format_sources() -> str:
     *others, last = [f"`{name}`" for name, option in OPTIONS.items() if not option.has_variable]
     text = (
         "Each setting has a variable with its name, such as `COTERIE_DATA_DIR`,"
-        f" except {', '.join(others)} and {last}. Most settings also have a [flag](cli.md#agent)."
+        f" except {', '.join(others)} and {last}."
+        " Most settings also have a flag, which `coterie help agent` lists."
     )
     return textwrap.fill(text, width=120)
 

@@ -9,7 +9,7 @@ node's tasks.
 It is also wrong to fail on every exception. A killed process runs no cleanup, but a cancelled task
 does, and correct cleanup can break there: `anyio.Condition` raises `RuntimeError`, for example. The
 verdict thus depends on whether the exception was raised before the kill, however late it appears.
-`docs/reference/simulator.md` has the rules as a table.
+`docs/internals/protocol-simulator.md` has the rules as a table.
 """
 
 import asyncio

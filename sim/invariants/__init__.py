@@ -6,7 +6,7 @@ the run step by step, because the final state no longer shows what went wrong. `
 remaining invariants on demand, from the current state of the nodes.
 
 To add an invariant, add a `Rule` to `catalog`, a checker, and a test that provokes a violation. A
-checker may accept a violation only under an exception in `docs/reference/guarantees/`. It then
+checker may accept a violation only under an exception in `docs/internals/exceptions.md`. It then
 counts an `Exemption`, or cites the ID of the exception, such as DATA-1, where it skips the check.
 `report.exempt(exemption, when=condition)` counts the exemption if the condition holds, and returns
 the condition. A predicate that grants an exception also counts it, so that a sweep shows how often

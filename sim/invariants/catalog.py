@@ -1,6 +1,6 @@
 """The invariants, the exemptions from them, and the report that collects violations.
 
-This module is an index of `docs/reference/guarantees/`, which explains each promise and each
+This module is an index of the guarantees in `docs/internals`, which explain each promise and each
 exception. The string values are part of released formats, so only the constants' names may change.
 """
 
@@ -115,7 +115,7 @@ class Exemption(StrEnum):
     """A documented reason to accept a violation. Its value is the name that a sweep prints."""
 
     exception_ids: list[str]
-    """The IDs of the exceptions in `docs/reference/guarantees/` that allow the violation."""
+    """The IDs of the exceptions in `docs/internals/exceptions.md` that allow the violation."""
 
     def __new__(cls, value: str, exception_ids: str) -> Self:
         """Create a member whose value is the name alone."""

@@ -2,11 +2,11 @@
 
 A suspect may be declared failed only after the suspicion timeout, or when enough members accuse it.
 The checker recomputes the timeout from the accusers of each suspicion, using the formula in
-`docs/explanation/failure-detection.md`, and compares it with the actual duration. It also reports a
+`docs/internals/failure-detection.md`, and compares it with the actual duration. It also reports a
 process that was paused and then accuses other members because of the acks that it missed.
 
 A graceful leave must complete in bounded time. In a cluster with no other faults, all members must
-learn of a crash within the time stated in `docs/reference/guarantees/membership.md`.
+learn of a crash within the time stated in `docs/internals/guarantees.md`.
 
 The checks depend on these fields of `Timing`:
 
@@ -308,7 +308,7 @@ def _has_waited_as_sole_survivor(
 def suspicion_timeout(timing: Timing, members: int, accusers: int, unsuspected: int) -> int:
     """Return the time that a suspect has to refute, in nanoseconds.
 
-    This is an independent implementation of the formula in `docs/explanation/failure-detection.md`.
+    This is an independent implementation of the formula in `docs/internals/failure-detection.md`.
     """
     scale = max(1.0, log10(members))
     min_timeout = max(timing.suspicion_min, timing.suspicion_mult * scale * timing.probe_interval)

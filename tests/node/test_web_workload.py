@@ -23,7 +23,7 @@ VISITORS_PER_DAY = 60
 SHARDS = 16
 WORKERS, NEWCOMER = ("n0", "n1", "n2"), "n3"
 
-# The permanent costs that docs/reference/guarantees/data.md allows.
+# The permanent costs that docs/internals/guarantees.md allows.
 BYTES_PER_PROCESS = 300
 BYTES_PER_KILL = 2 * VISITORS_PER_DAY + 20 * SHARDS
 ENTRIES_PER_KILL = 3

@@ -44,16 +44,13 @@ async def test_documentation_lists_exactly_the_exported_metrics(tmp_path):
     assert sample(found["coterie_disk_limit_bytes"]) == 2**21
     assert sample(found["coterie_disk_commit_seconds"], le="+Inf") > 0
     assert 0 < sample(found["coterie_http_certificate_expiry_seconds"]) <= 60
-    rows = [
-        (name, family.type, family.documentation)
-        for name, family in found.items()
-        if not name.startswith("process_")
-    ]
+    assert all(family.documentation for family in found.values())
+    rows = [(name, each.type) for name, each in found.items() if not name.startswith("process_")]
     page = (ROOT / "docs" / "reference" / "metrics.md").read_text("utf-8")
-    row = r"^\| `(coterie_\w+)(?:\{([\w, ]+)\})?` \| (\w+) \| (.*) \|$"
+    row = r"^\| `(coterie_\w+)(?:\{([\w, ]+)\})?` \| (\w+) \|$"
     table = re.findall(row, page, re.MULTILINE)
-    assert [(name, kind, meaning) for name, _, kind, meaning in table] == rows
-    for name, labels, _, _ in table:
+    assert [(name, kind) for name, _, kind in table] == rows
+    for name, labels, _ in table:
         used = {label for each in found[name].samples for label in each.labels} - {"le"}
         assert used <= {*labels.split(", ")}, name
         assert used or not labels or not found[name].samples, name

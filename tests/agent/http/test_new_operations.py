@@ -1,4 +1,4 @@
-"""An operation that is added as `docs/how-to/extending.md` describes works in every interface."""
+"""An operation that is added as `docs/internals/extending.md` describes works everywhere."""
 
 import json
 

@@ -115,7 +115,8 @@ def test_each_recipe_recovers_from_its_accident(application, capsys, monkeypatch
 
 
 def test_renewal_moves_the_data_into_a_young_cluster(capsys, monkeypatch, tmp_path):
-    section = PAGE.partition(f"## {RENEWAL}")[2].partition("\n## ")[0]
+    page = (ROOT / "docs/internals/scaling.md").read_text()
+    section = page.partition(f"## {RENEWAL}")[2].partition("\n## ")[0]
     wait, backup, convert, restore = re.findall(r"(?m)^ +\$ \w+ (.*)", section)
     program, *arguments = convert.split()
 
