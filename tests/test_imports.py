@@ -7,6 +7,7 @@ from uuid import uuid4
 import pytest
 
 from tests.node.workers import clean_up
+from tests.ports import reserve_port
 
 HEAVY = {
     "coterie.crdt.store.store",
@@ -45,8 +46,8 @@ def heavy_modules(program):
 @pytest.mark.parametrize(
     "words", [["members"], ["counter", "increment", "visits"], ["map", "get", "config", "theme"]]
 )
-def test_short_command_loads_no_heavy_package(words, tmp_path):
-    arguments = [*words, "--agent", f"unix:{tmp_path}/no-agent"]
+def test_short_command_loads_no_heavy_package(words):
+    arguments = [*words, "--agent", f"127.0.0.1:{reserve_port()}"]
     assert heavy_modules(COMMAND.format(arguments)) == "set()"
 
 

@@ -13,6 +13,7 @@ import shutil
 import subprocess
 from collections import Counter
 from dataclasses import dataclass, field
+from itertools import batched
 from pathlib import Path
 from typing import Any
 
@@ -84,8 +85,8 @@ def words(text: str) -> list[str]:
 def put_packages(client: Client, share: dict[str, Any], expected: Expected) -> None:
     """Put one agent's share of the packages into the map."""
     items = list(share.items())
-    for start in range(0, len(items), MAP_BATCH_ENTRIES):
-        body = json.dumps(dict(items[start : start + MAP_BATCH_ENTRIES]))
+    for part in batched(items, MAP_BATCH_ENTRIES):
+        body = json.dumps(dict(part))
         client.request("PUT", "v1", "maps", "packages", body=body)
     expected.packages.update(share)
 

@@ -9,9 +9,10 @@ replicated store (`shard_names`). Release 0.3.0 registered no names, so a backup
 maps.
 """
 
-from collections.abc import AsyncGenerator, Callable, Collection
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
+from itertools import batched
 from typing import Any, BinaryIO
 
 import trio
@@ -277,8 +278,8 @@ class ShardRestore:
         await self._replicate(snapshots)
         for snapshot in snapshots.values():
             snapshot.release()
-        for start in range(0, len(writes), MAX_CONCURRENT_WRITES):
-            await self._rewrite(writes[start : start + MAX_CONCURRENT_WRITES])
+        for part in batched(writes, MAX_CONCURRENT_WRITES):
+            await self._rewrite(part)
 
     async def _wait_for_complete_replicas(self) -> None:
         """Wait briefly for new replicas, which serve reads only once they are complete."""
@@ -420,7 +421,7 @@ class ShardRestore:
         )
         return {name: states for name, states in zip(by_name, responses, strict=True) if states}
 
-    async def _rewrite(self, writes: list[tuple[int, ShardWrite]]) -> None:
+    async def _rewrite(self, writes: Sequence[tuple[int, ShardWrite]]) -> None:
         cancels: list[Cancel] = []
         # Register the names first, because a write can apply although the restore is interrupted.
         for _, write in writes:
