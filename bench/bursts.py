@@ -21,8 +21,6 @@ from socket import AF_UNIX, SHUT_RD, SOCK_DGRAM, SOCK_STREAM, socket
 from tempfile import TemporaryDirectory
 from typing import Literal, NamedTuple
 
-lazy import grpc  # type: ignore[import-not-found,import-untyped,unused-ignore]
-
 from coterie.bench.agents import Agents, free_port, release_command, wait_for
 from coterie.bench.http import encode_request
 from coterie.bench.measure import UNFINISHED, Measurement, Progress, summarize
@@ -31,7 +29,6 @@ from coterie.bench.peers_requests import consul
 from coterie.gossip import Address
 from coterie.node.concurrency.threads import IsolatedThread
 from coterie.node.platform import file_limit, raise_file_limit
-lazy from coterie.agent.grpc.values import v1
 
 BURST_TIMEOUT_SECONDS = 60.0
 MAX_OPEN_FILES = 4096
@@ -136,6 +133,10 @@ async def consul_import(clients: Clients, count: int) -> Calls:
 
 async def grpc_watches(clients: Clients, count: int) -> Calls:
     """Prepare watches on one channel. Each waits for its first message."""
+    import grpc  # type: ignore[import-not-found,import-untyped,unused-ignore]
+
+    from coterie.agent.grpc.values import v1
+
     channel = grpc.aio.insecure_channel(str(clients.address), [("grpc.enable_http_proxy", 0)])
     await clients.enter_async_context(channel)
 

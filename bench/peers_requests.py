@@ -12,13 +12,10 @@ from socket import SOCK_STREAM
 from tempfile import TemporaryDirectory
 from time import perf_counter
 
-lazy import grpc  # type: ignore[import-not-found,import-untyped,unused-ignore]
-
 from coterie.bench.against import release_name
 from coterie.bench.agents import Agents, Server, free_port, release_command, wait_for
 from coterie.bench.http import CONNECTIONS, cpu_per_request
 from coterie.bench.measure import Measurement, summarize
-lazy from coterie.agent.grpc.values import to_message, v1
 
 ROUNDS = 3
 REQUESTS = 800
@@ -95,6 +92,10 @@ def over_grpc(against: str) -> Iterator[Measurement]:
     Raises:
         ModuleNotFoundError: grpcio or protobuf is not installed.
     """
+    import grpc  # type: ignore[import-not-found,import-untyped,unused-ignore]
+
+    from coterie.agent.grpc.values import to_message, v1
+
     change = v1.Change(name="m", map={"put": {"key": to_message("1")}})
     coterie_calls = {
         "write": ("/coterie.v1.Data/Write", v1.WriteRequest(changes=[change]).SerializeToString()),

@@ -199,6 +199,7 @@ class Broadcasts:
         """The buffered events and their senders, by origin, epoch and sequence number."""
         self._burst_acks_due: dict[str, int] = {}
         """The number of acks still to be sent to each origin of a burst."""
+        self._is_burst_unannounced = False
         self._ticks_since_event = TICK_ROUNDS
         self._next_tick_at = 0
 
@@ -414,8 +415,10 @@ class Broadcasts:
         """Tell the members that a finished burst has skipped, if others may not advertise it.
 
         With more origins than a message has marks, newer events can displace the burst's mark.
+        If there are fewer origins so far, this runs again when another one appears.
         """
-        if len(self._streams) > MAX_MARKS - 1:
+        self._is_burst_unannounced = len(self._streams) <= MAX_MARKS - 1
+        if not self._is_burst_unannounced:
             for other in self._bursts.skipped_members():
                 self._transport.send(other, self._encode_high_water_marks(), key="high-water marks")
 
@@ -528,6 +531,8 @@ class Broadcasts:
         dropped_parts = self._reassembler.drop(origin.name)
         stream = EventStream(epoch, replica=replica)
         self._streams[origin.name] = stream
+        if self._is_burst_unannounced and "burst" not in self._timers:
+            self._timers.set("burst", 0, self._announce_burst)
         if previous is not None:
             self._retained_bytes -= previous.retained_bytes
             # If the stream continues, it must repeat a partial event from the first part.

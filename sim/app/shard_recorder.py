@@ -63,8 +63,8 @@ class ShardRecorder:
         if options.get("operation") is not Operation.PUT or "on_done" in options:
             # An atomic operation or a restore. Its write is attributed to the executor.
             return put(*arguments, **options)
-        _shard, key, value, *_, on_done = arguments
-        request = key, hash_value(value)
+        _shard, key, payload, *_, on_done = arguments
+        request = key, hash_value(value_of(payload))
         call = ShardCall(process.name, process.read_stamps.pop(key, None))
         # A call that has failed can still be executed, but a waiting call is more likely.
         callers = [each for each in self._shard_callers.get(request, ()) if not each.has_failed]

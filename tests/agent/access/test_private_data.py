@@ -131,7 +131,7 @@ def test_lookups_of_hidden_values_are_rejected(address, names):
             f"/v1/watch?name={quote(name)}",
             f"/v1/dashboard/data?name={quote(name)}&type=map",
             f"/v1/dashboard/data?place={place(name)}",
-            f"/v1/dashboard/text?place={place(name)}&start={place(name, encode_key('guess'))}",
+            f"/v1/dashboard/data?place={place(name)}&key=guess",
         ):
             assert get(address, path)[0] == 403, path
     assert get(address, "/v1/limits/limits%20fixed/guess?rate=5&per=1h")[0] == 403
