@@ -446,13 +446,13 @@ def test_retry_of_an_earlier_edit_leaves_the_status_of_the_latest(tab):
 
 
 def test_retry_that_meets_another_value_shows_the_conflict(tab, agent):
-    put(agent, "registers", "retried", value="old")
-    open_new(tab, "retried", "register")
+    put(agent, "registers", "overtaken", value="old")
+    open_new(tab, "overtaken", "register")
     enter(tab, ".value-pane textarea", "mine")
     lose_next_write(tab, is_sent=False)
     tab.press("Enter", 13)
     tab.wait_for_text("may still take effect", ".result")
-    put(agent, "registers", "retried", value="theirs")
+    put(agent, "registers", "overtaken", value="theirs")
     tab.click(".unknown button", "Retry")
     until(lambda: conflicting_values(tab) == ['"theirs"', "mine"])
     assert "may still take effect" not in tab.text(".result")

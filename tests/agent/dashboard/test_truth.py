@@ -170,7 +170,7 @@ def test_queue_shows_its_length_and_its_failed_jobs(embedded):
     node, tab = embedded
     node.map("todo").update(dict.fromkeys("abc"))
     node.map("todo.failed")["broken"] = 1
-    with node.work("todo") as jobs:
+    with node.work("todo", timeout=1) as jobs:
         jobs.get(30)
         tab.wait_for_text("3 jobs, 1 worker, 1 failed", ".coordination")
     tab.wait_for_text("3 jobs, 0 workers, 1 failed", ".coordination")
