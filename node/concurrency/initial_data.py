@@ -20,8 +20,8 @@ leaves a busy host a margin below the documented 15 seconds.
 RETRY_INTERVAL_SECONDS = 0.01
 
 WAIT_REMEDY = (
-    "repeat the call when the node is ready (`wait_ready`, or `coterie wait ready`); to found a"
-    " new cluster instead, start with `bootstrap = true` and without `min_members`"
+    "repeat the call when the node is ready (`wait_ready`, or `coterie wait --for ready`); to"
+    " found a new cluster instead, start with `bootstrap = true` and without `min_members`"
 )
 
 
