@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import trio
@@ -117,3 +118,10 @@ async def test_tags_of_four_kibibytes_reach_other_members() -> None:
         await eventually(lambda: [dict(member.tags) for member in b.members()] == [large, {}])
         b.tags.update(large)
         await eventually(lambda: [dict(member.tags) for member in a.members()] == [large, large])
+
+
+async def test_patch_restores_the_tags_even_if_the_tested_code_assigns_others() -> None:
+    async with Node(config("a", tags={"role": "real"})) as node:
+        with mock.patch.object(node, "tags", {"role": "fake"}):
+            node.tags = {"role": "draining"}
+        assert node.tags == {"role": "real"}
