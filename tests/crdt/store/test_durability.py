@@ -1,5 +1,7 @@
 """Tests for a store's disk records, which must restore the saved state after a crash."""
 
+from functools import partial
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -16,7 +18,7 @@ from coterie.crdt.store.formats import (
     decode_fragment,
     log_record_key,
 )
-from tests.call_counter import Calls
+from tests.calls import count_calls
 from tests.crdt.cluster import Cluster, Step, leaf_key, live_dots, new_store, pull, steps
 from tests.crdt.corruption import mutated
 from tests.crdt.disk import Disk, load_store
@@ -385,10 +387,9 @@ def test_load_cost_does_not_grow_with_the_number_of_restarts() -> None:
     # The first load only warms up the caches.
     for restarts in 10, 10, 5000:
         store, records = store_after_restarts(restarts)
-        with Calls() as calls:
-            reloaded = load_store(records, "b")
+        counts.append(count_calls(partial(load_store, records, "b")))
+        reloaded = load_store(records, "b")
         assert (reloaded.context, reloaded.digest()) == (store.context, store.digest())
-        counts.append(calls.count)
     assert counts[2] <= counts[1] + 20
 
 

@@ -1,7 +1,6 @@
 """Exact and typed watches in the three node classes, and what watches cost a writer."""
 
 import asyncio
-import cProfile
 import inspect
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -21,6 +20,7 @@ from coterie.node import CounterChanged, EntryPut, NodeClosed, Snapshot, ValueCh
 from coterie.node.data.subscriptions import NO_ITEM
 from coterie.node.data.watches import IncrementalWatch, Watcher, Watchers
 from coterie.sim.app import SimulatedCluster
+from tests.calls import count_calls
 from tests.node.simulated_shards import simulated
 from tests.waiting import until
 
@@ -139,12 +139,6 @@ def fill(ormap, size):
     for number in range(size):
         ormap.counter(f"c{number}").increment()
     return ormap
-
-
-def count_calls(function):
-    with cProfile.Profile() as profile:
-        function()
-    return sum(entry.callcount for entry in profile.getstats())
 
 
 def test_write_cost_is_independent_of_the_watchers_of_other_names():
