@@ -46,7 +46,7 @@ def outage(error):
         raise error
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(dispatch, "_local", fail)
+        patch.setattr(dispatch, "_operations", fail)
         patch.setattr(HttpCache, "call", fail)
         yield
 
