@@ -65,16 +65,16 @@ def add_type(subparsers: Subparsers, name: str) -> None:
     if name == "set":
         operations["discard"] = operations["remove"]._replace(name="discard")
     for operation in operations.values():
-        _add_action(group, data.path, operation, operation.name)
+        _add_operation(group, data.path, operation, operation.name)
         if operation.opposite:
-            _add_action(group, data.path, operation, operation.opposite)
+            _add_operation(group, data.path, operation, operation.opposite)
     if name == "flag":
         add_subcommand(group, "test", actions.run_flag_test).add_argument("name")
     elif name == "ormap":
         _add_nested_changes(group)
 
 
-def _add_action(group: Subparsers, path: str, operation: Operation, action: str) -> None:
+def _add_operation(group: Subparsers, path: str, operation: Operation, action: str) -> None:
     """Add `action`, which is either the name of `operation` or its opposite, such as decrement."""
     takes_value = operation.body is not None and not _fields(operation) and not operation.opposite
     run = actions.run_with_value if takes_value else actions.run_operation

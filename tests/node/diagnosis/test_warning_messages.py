@@ -25,4 +25,4 @@ async def test_only_a_member_without_a_secret_is_told_about_the_generated_one(ha
         config = Config(name="b", bind="127.0.0.1:0", join=join, secret=secret, ready_timeout=0)
         async with Node(config):
             await eventually(warnings)
-    assert ("stop all members before you upgrade" in warnings()[0]) != has_secret
+    assert ("share the generated secret" in warnings()[0]) != has_secret
