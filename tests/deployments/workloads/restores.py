@@ -6,7 +6,7 @@ from typing import NamedTuple
 import trio
 from trio import current_time
 
-from coterie.node import CopiesUnreachable
+from coterie.node import BackupError, CopiesUnreachable
 from coterie.node.backup.backup import require_ready
 from tests.deployments.fleet import Process
 from tests.deployments.ledger import Write
@@ -104,7 +104,12 @@ class Restores(Workload):
         for options in self._draw_options():
             if timeline.has_split_since(began):
                 return
-            await process.node.restore(path, only=only, **dict.fromkeys(options, True))
+            try:
+                await process.node.restore(path, only=only, **dict.fromkeys(options, True))
+            except BackupError:
+                if isinstance(value, Counter) and not self._has_ready_majority(began):
+                    return  # A19
+                raise
             await trio.lowlevel.checkpoint_if_cancelled()
             if "dry_run" not in options:
                 applied.update(options)
@@ -120,6 +125,10 @@ class Restores(Workload):
                 if not found.items() <= expected.items() and not timeline.has_split_since(began):
                     self._fail(f"after a restore of {only} with {options}, {table} has {found}")
         self._restored[value] = self._ledger.record_own_updates(process, "restore")
+
+    def _has_ready_majority(self, since: float) -> bool:
+        timeline = self._timeline
+        return 2 * len(timeline.ready_since(since)) > len(timeline.members_since(since))
 
     def _draw_options(self) -> list[list[str]]:
         """Return the options of a series of restores, which together undo all damage."""
