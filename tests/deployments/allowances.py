@@ -45,7 +45,8 @@ A1. A call may fail from the start of a fault until `AFTERMATH_SECONDS` after it
     members were ready throughout the call. A shutdown counts as a fault until all members are back.
 A2. A ready member may lack a replicated write for `replication_lag`, not counting faults. A write
     that is in the member's causal context must be visible at once. In a large setup, the download
-    of a starting writer saturates a slow link, so the lag counts from the end of that start.
+    of a starting member saturates a slow link. For that member's writes, and for the readers behind
+    that link, the lag counts from the end of that start.
 A3. A write may be lost if a fault destroys at least as many copies as were promised for the write,
     and no running member has the write (DATA-1, SHARD-3). A power failure that destroys a disk may
     also lose the replicated writes of the last `COMMIT_DELAY_SECONDS` plus two commits.

@@ -108,16 +108,24 @@ class Ledger:
         """Return a test for the writes that `process` claims to have, or must have by now."""
         timeline, context = self._timeline, context_of(process)
         until = timeline.replicated_until(is_observer=process.is_observer)
-        if not process.is_ready or timeline.is_stranded(process, until):
+        is_behind_download = self._has_slow_link(process) and any(
+            self._has_slow_link(each) and each.ready_at > until
+            for each in timeline.members_since(until)
+        )  # A2
+        if not process.is_ready or is_behind_download or timeline.is_stranded(process, until):
             until = -math.inf
         return lambda write: self._lag_starts_at(write) <= until or write.is_in(context)
 
     def _lag_starts_at(self, write: Write) -> float:
         """Return the time from which the replication lag of `write` counts (A2)."""
-        setup, writer = self._timeline.setup, write.writer
-        if setup.is_large and setup.handicap_of(writer.host) == "slow link":
+        writer = write.writer
+        if self._has_slow_link(writer):
             return max(write.acknowledged_at, min(writer.ready_at, writer.exited_at))
         return write.acknowledged_at
+
+    def _has_slow_link(self, process: Process) -> bool:
+        setup = self._timeline.setup
+        return setup.is_large and setup.handicap_of(process.host) == "slow link"
 
     def excuse_losses(self, copies: int, since: float = math.inf) -> None:
         """Excuse what no running member has, if it had few `copies` or is newer than `since`."""

@@ -119,6 +119,7 @@ HISTORY_MUTANTS = {
 }
 
 FIRST_SEEDS = {
+    "late-deadline-expires-later-writes": 13,
     "handoff-before-commit": 14,
     "handoff-to-a-leaver": 14,
     "archive-forgets-earlier-totals": 46,
@@ -132,8 +133,8 @@ FIRST_SEEDS = {
 SCENARIO_MUTANTS = {
     "starts": {
         "silence-means-absent": Bug(
-            "gossip.lifecycle.readiness:ReadinessCheck.awaits_member_data",
-            " or self.search.delays_calls",
+            "gossip.lifecycle.readiness:ReadinessCheck._advance_search",
+            " or self.search.wait_reason()",
             "",
         ),
         "search-ignores-other-searches": Bug(
@@ -360,10 +361,11 @@ MUTANTS = HISTORY_MUTANTS | {
 def find_catch(name: str) -> tuple[History | None, float]:
     """Return the first run that fails only with the mutant `name`, and the CPU seconds so far."""
     run = run_history
-    seeds = count(FIRST_SEEDS.get(name, 0))
+    first_seed = FIRST_SEEDS.get(name, 0)
+    seeds = count(first_seed)
     if name in SCENARIO_OF:
         run = partial(run_scenario, SCENARIO_OF[name])
-        seeds = range(count_seeds(SCENARIO_OF[name]))
+        seeds = range(first_seed, first_seed + count_seeds(SCENARIO_OF[name]))
     seconds = 0.0
     for seed in seeds:
         with MUTANTS[name].planted():

@@ -50,9 +50,12 @@ class MassExpiry(Scenario):
         # Expiry times are rounded up to tenths of a second.
         await trio.sleep_until(round(current_time() + 0.2, 1) - 0.0001)
         deadline = current_time() + TTL_SECONDS
-        # These concurrent writes can become visible when the writes of `_fill` expire.
+        # These writes conflict with those of `_fill`, and must not return if the winner expires.
         for number in range(1, ENTRIES, 10):
             maps.write(other, f"token {number}", "concurrent", self._random.choice([None, 5, 3000]))
+        # These expire before the writes that they lose to.
+        for number in range(0, ENTRIES, 19):
+            maps.write(other, f"token {number}", "concurrent", TTL_SECONDS)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._read_and_renew, deadline)
             if variant == "missed writes":
