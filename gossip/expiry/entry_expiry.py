@@ -193,21 +193,24 @@ class EntryExpiry:
         self._timers.set("expire", now + MILLISECOND, self.expire_slice)
         self._timers.set("correct", now + CORRECTION_DELAY_NS, self.correct_writes)
 
-    def _set_timer(self, now: int) -> None:
-        expiries = self._store.expiries
-        expires_at = expiries.next_expiry_ns
-        self._scheduled_expiry = expires_at
-        delays = [0] if self._store.queues.newly_expired else []
-        if expires_at is not None:
-            delays.append(expires_at - self._clock())
+    def list_deadlines(self, now: int) -> list[int]:
+        """Return when the next keys expire, and when the next retention ends."""
+        deadlines = [now] if self._store.queues.newly_expired else []
+        if (expires_at := self._store.expiries.next_expiry_ns) is not None:
+            deadlines.append(now + expires_at - self._clock())
         if self._retained:
-            delays.append(self._first_retention_end() - now)
+            deadlines.append(self._first_retention_end())
+        return deadlines
+
+    def _set_timer(self, now: int) -> None:
+        self._scheduled_expiry = self._store.expiries.next_expiry_ns
+        deadlines = self.list_deadlines(now)
         if self._unconfirmed:
             check_at, _ = self._unconfirmed[0]
-            delays.append(check_at - now)
+            deadlines.append(check_at)
         # Wait at least a millisecond, so that other work gets a turn.
-        if delays:
-            self._timers.set("expire", now + max(MILLISECOND, min(delays)), self.expire_slice)
+        if deadlines:
+            self._timers.set("expire", max(now + MILLISECOND, min(deadlines)), self.expire_slice)
 
     def expire_slice(self, now: int) -> None:
         """Hide and drop as many expired keys as the pacer allows."""

@@ -64,6 +64,51 @@ async def test_idle_day_needs_few_datagrams(fault):
         assert cluster["n0"].members(where=["n1"])[0].state == "alive"
 
 
+async def wait_for_jobs(node):
+    async for job in node.work("todo"):
+        job.done()
+
+
+async def write_brief_entry(node):
+    node.map("m").put(node.name, 1, ttl=500)
+
+
+async def restart_in_a_partition(cluster):
+    await cluster.leave("n2")
+    cluster.partition({"n2"})
+    await cluster.restart("n2")
+
+
+async def crash_the_majority(cluster):
+    cluster.crash("n1")
+    cluster.crash("n2")
+
+
+async def isolate_one(cluster):
+    cluster.partition({"n2"})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "options"),
+    [
+        (restart_in_a_partition, {"program": write_brief_entry}),
+        (crash_the_majority, {}),
+        (isolate_one, {"program": wait_for_jobs}),
+        (crash_the_majority, {"data_dir": ":memory:"}),
+    ],
+    ids=["restart", "minority", "idle workers", "no disks"],
+)
+@simulated
+async def test_wait_for_absent_members_or_jobs_is_skipped(fault, options):
+    async with SimulatedCluster(3, **options) as cluster:
+        await cluster.converged()
+        await fault(cluster)
+        before = cluster.messages
+        await cluster.fast_forward(DAY / 8)
+        assert cluster.messages - before < 3000
+
+
 def test_timers_of_asyncio_fire_on_time():
     async def scenario():
         loop = asyncio.get_running_loop()
