@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from coterie.agent import local_users
 from coterie.agent.client import Client
 from coterie.node import platform
 from tests.agent.http.calling import assert_problem, http_request
@@ -48,3 +49,18 @@ async def test_token_admits_the_own_user_where_the_kernel_names_nobody(monkeypat
         assert (await get({"Authorization": f"Bearer {await token.read_text()}"}))[0] == 200
         with Client(f"http://{address}") as client:
             assert await trio.to_thread.run_sync(client.get, "v1", "status")
+
+
+@linux_only
+@pytest.mark.parametrize(("has_fallback", "status"), [(True, 401), (False, 403)])
+async def test_refusal_names_no_missing_token_file(monkeypatch, tmp_path, has_fallback, status):
+    (tmp_path / "file").touch()
+    paths = [tmp_path / "file" / "token"] + [tmp_path / "tokens" / "token"] * has_fallback
+    monkeypatch.setattr(platform, "socket_owner", lambda *_: None)
+    monkeypatch.setattr(local_users, "token_files", lambda _: paths)
+    async with served() as address:
+        agent = SimpleNamespace(http=address)
+        response = await trio.to_thread.run_sync(http_request, agent, "GET", "/v1/names")
+    problem = assert_problem(response, status)
+    assert problem.get("token_file") == (str(paths[1]) if has_fallback else None)
+    assert (str(paths[1]) if has_fallback else "write its token") in problem["detail"]
