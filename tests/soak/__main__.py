@@ -138,7 +138,7 @@ class Soak:
         agent = self.random.choice(self.movable)
         with self.excuse(agent.name):
             shutil.rmtree(agent.directory / agent.name)
-            self.expect(lambda: agent.exit_code() == 1, f"{agent.name} ends without its data")
+            self.expect(lambda: agent.exit_code() == 4, f"{agent.name} ends without its data")
             agent.kill()
             self.start(agent)
 

@@ -135,7 +135,7 @@ class RealFleet(Fleet):
     def _config(self, name: str, host: int, worker: int, disk: Path) -> Config:
         setup = self.setup
         if self._application:
-            shared_disk = self._directory / "data" if setup.has_disks else None
+            shared_disk = self._directory / "data" if setup.has_disks else ":memory:"
             return Config.local(self._application, data_dir=shared_disk, fault_injection=True)
         join = [str(self._address(seed, 0)) for seed in self._seed_hosts_of(host)]
         join = join or [(self._directory / "hosts").as_uri()]
@@ -146,7 +146,7 @@ class RealFleet(Fleet):
             bind=str(self._address(host, worker)),
             join=[*dict.fromkeys(join)],
             secret=self._secret,
-            data_dir=disk if setup.has_disk(host) else None,
+            data_dir=disk if setup.has_disk(host) else ":memory:",
             tags=setup.tags_of(host),
             expected=setup.expected,
             fault_injection=True,
