@@ -21,7 +21,8 @@ from tests.deploy.pods import make_bridge, plug_in
 from tests.waiting import until
 
 IMAGE = "localhost/coterie"
-PYTHON = "--include=python3,python3-venv,ca-certificates"
+LIBRARIES = "--include=ca-certificates,libexpat1,libffi8,libsqlite3-0,libssl3,libuuid1"
+"""The packages that the interpreter needs beyond a minimal Debian."""
 
 
 LIST_UNCOMPILED = """
@@ -61,11 +62,13 @@ class Engine:
 def build(folder):
     """Create the base image under the name that the Dockerfile uses, then build the image."""
     engine, files = Engine(folder), folder / "base"
-    run("debootstrap", "--variant=minbase", PYTHON, "bookworm", files, stdout=subprocess.DEVNULL)
-    (files / "usr/bin/python").symlink_to("python3")
-    # The official Python images have no bytecode either.
-    for cache in list((files / "usr/lib").rglob("__pycache__")):
-        shutil.rmtree(cache)
+    run("debootstrap", "--variant=minbase", LIBRARIES, "bookworm", files, stdout=subprocess.DEVNULL)
+    # Debian's Python is too old, so copy this one. The official images have no bytecode either.
+    interpreter = Path(sys.executable).resolve()
+    prefix = interpreter.parents[1]
+    unused = shutil.ignore_patterns("__pycache__", "site-packages", "test")
+    shutil.copytree(prefix, files / prefix.relative_to("/"), symlinks=True, ignore=unused)
+    (files / "usr/local/bin/python").symlink_to(interpreter)
     container = engine("from", "scratch")
     engine("copy", container, files, "/")
     base = dict(instructions((ROOT / "Dockerfile").read_text()))["FROM"]
