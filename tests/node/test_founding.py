@@ -4,7 +4,6 @@ import pytest
 import trio
 
 from coterie.node import NodeError, internal_api
-from coterie.node.network import srv_records
 from coterie.node.network.seeds import Seeds
 from coterie.sim import Faults
 from coterie.sim.app import SimulatedCluster
@@ -127,7 +126,8 @@ async def test_member_that_is_cut_off_reports_no_session_as_absent():
 async def test_unresolved_name_in_a_list_counts_as_a_silent_host(kind, tmp_path, monkeypatch):
     hosts = ["10.0.0.1", "unknown..invalid"]
     (tmp_path / "seeds").write_text("\n".join(hosts))
-    monkeypatch.setattr(srv_records, "query_srv", lambda _: [(host, 7847) for host in hosts])
+    targets = [(host, 7847) for host in hosts]
+    monkeypatch.setattr("coterie.node.network.seeds.query_srv", lambda _: targets)
     seed = (tmp_path / "seeds").as_uri() if kind == "file" else "dns+srv://example.invalid"
     seeds = Seeds([seed], lambda _: True)
     await seeds.look_up()
