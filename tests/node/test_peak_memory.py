@@ -88,6 +88,8 @@ async def test_messages_of_large_values_are_encoded_one_at_a_time(small_entries)
 @pytest.mark.parametrize("ttl", [None, 3600])
 async def test_export_of_large_values_is_streamed_and_keeps_its_etag(monkeypatch, ttl):
     monkeypatch.setattr(bodies, "ITEMS_PER_TIME_CHECK", len(PAGES))
+    # This stands for a very fast host.
+    monkeypatch.setattr(bodies, "SLICE_SECONDS", 60)
     async with Node(config("a", secret=SECRET)) as node:
         pages = node.map("pages")
         pages.update(PAGES, ttl=ttl)

@@ -239,6 +239,8 @@ def test_long_names_and_the_pager_fit_a_phone(visit):
         tab.click(".pager [aria-label='Next page']")
         tab.wait_for_text("101–200 of 1,500", ".pager")
         assert tab.value("document.activeElement.ariaLabel") == "Next page"
+        # The button is disabled, and a notice takes a line of its own, until the page has loaded.
+        until(lambda: tab.value("document.activeElement.ariaDisabled") == "false")
         assert tab.value("document.querySelector('.value-pane .filter').offsetHeight") < 50
         tab.click(".graph .member")
         tab.wait_for_text("tag kkk", "dialog")
