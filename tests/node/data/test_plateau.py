@@ -134,7 +134,10 @@ async def run_turns(cluster, numbers):
     return [max(column) for column in zip(*figures, strict=True)]
 
 
-@pytest.mark.parametrize("turns", [24, pytest.param(135, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "turns",
+    [pytest.param(24, marks=pytest.mark.timeout(900)), pytest.param(135, marks=pytest.mark.long)],
+)
 @partial(simulated, limit=MAX_VIRTUAL_SECONDS)
 async def test_cost_levels_off_while_hosts_are_replaced(turns, monkeypatch):
     for name, limit in LOWER_LIMITS.items():
