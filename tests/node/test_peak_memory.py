@@ -118,3 +118,11 @@ async def test_page_of_a_sharded_map_is_streamed_if_it_is_large():
         response = await bodies.buffered_response(sharded._page_parts(pages, 0, b"", 99))
         page = json.loads(b"".join([part async for part in response.source]))
         assert (len(page["value"]), type(page["next"])) == (99, str)
+
+
+def test_chunks_of_a_snapshot_are_small_on_a_fast_host(monkeypatch):
+    monkeypatch.setattr(bodies, "SLICE_SECONDS", 60)
+    fragments = [str(number) * (MIB // 4) for number in range(10)]
+    chunks = list(bodies.coalesce(iter(fragments)))
+    assert "".join(chunks) == "".join(fragments)
+    assert max(map(len, chunks)) == MIB
