@@ -170,9 +170,14 @@ def test_queue_shows_its_length_and_its_failed_jobs(embedded):
     node, tab = embedded
     node.map("todo").update(dict.fromkeys("abc"))
     node.map("todo.failed")["broken"] = 1
-    with node.work("todo", timeout=1) as jobs:
-        jobs.get(30)
-        tab.wait_for_text("3 jobs, 1 worker, 1 failed", ".coordination")
+    with node.work("todo", timeout=1, attempts=1000) as jobs:
+
+        def is_shown():
+            # A process that stops asking for jobs retires, possibly between two polls of the page.
+            jobs.get(30)
+            return "3 jobs, 1 worker, 1 failed" in tab.text(".coordination")
+
+        until(is_shown)
     tab.wait_for_text("3 jobs, 0 workers, 1 failed", ".coordination")
     tab.click(".coordination button", "todo")
     tab.click(".queue button", "1 failed")
