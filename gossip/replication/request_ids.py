@@ -2,7 +2,13 @@
 
 A small request triggers a large response, so a replayed request could be used for amplification.
 Each request therefore has a higher number than its sender's previous one, and is served only once.
+
+Pulls and range syncs are checked separately. A `RangeRequest` waits in the transport, whereas a
+small `Pull` is sent at once. With a single check, each pull would make the request that it
+overtakes look like a replay, and a member that keeps pulling might never finish its range sync.
 """
+
+from enum import Enum, auto
 
 from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
@@ -17,27 +23,33 @@ number would lock out the real member forever.
 """
 
 
+class RequestKind(Enum):
+    PULL = auto()
+    RANGE_SYNC = auto()
+
+
 class RequestIds:
     """Numbers this member's requests, and detects replays of other members' requests."""
 
     def __init__(self, shared: PeerContext) -> None:
         self._last_allocated = shared.random.stream("replication").getrandbits(32)
-        self._latest_request_ids: dict[str, tuple[int, int]] = {}
-        """The epoch and the latest request number of each requester."""
+        self._latest_request_ids: dict[str, dict[RequestKind, tuple[int, int]]] = {}
+        """The epoch and the latest request number, by requester and kind."""
 
     def allocate(self) -> int:
         """Return the request number for a new request."""
         self._last_allocated += 1
         return self._last_allocated
 
-    def accept(self, sender: Claim, request_id: int) -> bool:
+    def accept(self, sender: Claim, kind: RequestKind, request_id: int) -> bool:
         """Record a request from `sender`, or return False if the request is a replay."""
-        epoch, latest = self._latest_request_ids.get(sender.name, (sender.epoch, 0))
+        by_kind = self._latest_request_ids.setdefault(sender.name, {})
+        epoch, latest = by_kind.get(kind, (sender.epoch, 0))
         if epoch == sender.epoch and latest - REPLAY_WINDOW_REQUEST_IDS < request_id <= latest:
             return False
-        self._latest_request_ids[sender.name] = (sender.epoch, request_id)
+        by_kind[kind] = (sender.epoch, request_id)
         return True
 
     def forget(self, name: str) -> None:
-        """Discard the request number of a member that is gone or has restarted."""
+        """Discard the request numbers of a member that is gone or has restarted."""
         self._latest_request_ids.pop(name, None)

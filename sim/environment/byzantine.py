@@ -8,6 +8,7 @@ Each lie is a modified copy of the liar's record of the victim.
 from collections.abc import Callable, Mapping
 from functools import partial
 from random import Random
+from typing import Any
 
 import msgpack
 
@@ -66,7 +67,7 @@ def garble(peer: Peer, random: Random, frames: int) -> None:
     send = partial(type(outbox).send, outbox)
     remaining = frames
 
-    def send_with_variant(to: Destination, *valid_frames: bytes, gossip: bool = True) -> bytes:
+    def send_with_variant(to: Destination, *valid_frames: bytes, **options: Any) -> bytes:
         nonlocal remaining
         if remaining and valid_frames and len(valid_frames[-1]) < outbox.max_fragment_bytes:
             remaining -= 1
@@ -75,7 +76,7 @@ def garble(peer: Peer, random: Random, frames: int) -> None:
                 if len(variant) < outbox.max_fragment_bytes and _is_malformed(variant, peer):
                     send(to, variant)
                     break
-        return send(to, *valid_frames, gossip=gossip)
+        return send(to, *valid_frames, **options)
 
     outbox.send = send_with_variant  # type: ignore[method-assign]
 
