@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from coterie.crdt import CrdtError, GCounter
+from coterie.gossip.expiry.deadlines import Deadlines
 from coterie.node import BackupError, internal_api
 from coterie.sim.app import SimulatedCluster
 from tests.node.simulated import simulated
@@ -263,3 +264,22 @@ async def test_backup_from_the_middle_of_a_drop_leaves_a_later_stock_alone(tmp_p
         await cluster["n0"].restore(tmp_path / "backup")
         await trio.sleep(60)
         assert cluster["n1"].bounded("stock").rights == 7
+
+
+@simulated
+async def test_member_without_data_restocks_while_an_absence_delays_the_end_of_a_drop():
+    """The member that closes the cutoff must stop hiding the writes of other members."""
+    async with SimulatedCluster(3) as cluster:
+        await share(cluster)
+        cluster["n0"].drop("stock")
+        deadlines = Deadlines(internal_api.peer(cluster["n0"]).store)
+        while any(cutoff.is_open for cutoff in deadlines.cutoffs("stock").values()):  # noqa: ASYNC110
+            await trio.sleep(0.0001)
+        cluster.crash("n1")
+        cluster.crash("n2")
+        # This process writes before it has heard of the drop, and so leaves the cutoff unchanged.
+        cluster.partition({"n1"})
+        (await cluster.restart("n1", lose_disk=True)).bounded("stock").increment(7)
+        cluster.heal()
+        await trio.sleep(20)
+        assert values(cluster) == {7}
