@@ -105,10 +105,14 @@ class NameDeadlines:
             previous = self._cutoffs.get((store.replica, name), {})
             current = Deadlines(store).cutoffs(name)
             self._cutoffs[store.replica, name] = current
-            updates = store.writes_of(cutoffs_key(name))
-            if not updates:
+            if updates := store.writes_of(cutoffs_key(name)):
+                dot, cutoffs = dot_of(updates[0]), _irrevocable_cutoffs(current, previous)
+            elif not process.peer.components.membership.full_others():
+                # A lone member can confirm a cutoff, apply it and collect it between two checks.
+                dot, cutoffs = (store.replica, store.last_counter), previous
+            else:
                 continue
-            for time, cutoff in _irrevocable_cutoffs(current, previous).items():
+            for time, cutoff in cutoffs.items():
                 if (name, time) in self._drops:
                     continue
                 # If a client has used the name again after the deadline, it has started a new
@@ -117,7 +121,7 @@ class NameDeadlines:
                 deadlines = all_deadlines if is_reused else self._deadlines_in_force(process, name)
                 if any(self._may_have_passed(deadline, process, now) for deadline in deadlines):
                     self._drops.add((name, time))
-                    origin = WriteSource(process, now, dot_of(updates[0]))
+                    origin = WriteSource(process, now, dot)
                     yield name, Drop(origin, due_at(cutoff.deadline) - WALL_CLOCK_START_NS)
 
     def may_remove(self, drop: Drop, change: WriteSource) -> bool:
