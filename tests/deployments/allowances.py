@@ -105,7 +105,8 @@ A18. If an update was lost with a killed process although later updates arrived,
     the later updates may stay forever, because no member can rule out that the lost update will
     still arrive. The killed process may have made the update, or have received it from a leaver.
 A19. After a fault or a stop, the drop of a shared counter may be refused, and then changes nothing.
-    So may a restore that adjusts a counter, unless a majority of the members has been ready.
+    So may a restore that adjusts a counter, unless a majority of the members has been ready, and
+    the members have had `DISCOVERY_SECONDS` to find each other after a split.
 A20. A process that has not had its cluster's data only puts entries. That happens only after a
     fault, or in a large setup.
 

@@ -8,6 +8,7 @@ from trio import current_time
 
 from coterie.node import BackupError, CopiesUnreachable
 from coterie.node.backup.backup import require_ready
+from tests.deployments.allowances import DISCOVERY_SECONDS
 from tests.deployments.fleet import Process
 from tests.deployments.ledger import Write
 from tests.deployments.promises import COPIES
@@ -128,6 +129,8 @@ class Restores(Workload):
 
     def _has_ready_majority(self, since: float) -> bool:
         timeline = self._timeline
+        if timeline.has_split_since(since - DISCOVERY_SECONDS):
+            return False
         return 2 * len(timeline.ready_since(since)) > len(timeline.members_since(since))
 
     def _draw_options(self) -> list[list[str]]:
