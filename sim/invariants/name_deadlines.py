@@ -106,10 +106,12 @@ class NameDeadlines:
             current = Deadlines(store).cutoffs(name)
             self._cutoffs[store.replica, name] = current
             if updates := store.writes_of(cutoffs_key(name)):
-                dot, cutoffs = dot_of(updates[0]), _irrevocable_cutoffs(current, previous)
+                dot = dot_of(updates[0])
+                cutoffs = _irrevocable_cutoffs(current, previous)
             elif not process.peer.components.membership.full_others():
                 # A lone member can confirm a cutoff, apply it and collect it between two checks.
-                dot, cutoffs = (store.replica, store.last_counter), previous
+                dot = store.replica, store.last_counter
+                cutoffs = previous
             else:
                 continue
             for time, cutoff in cutoffs.items():
