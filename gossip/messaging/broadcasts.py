@@ -108,6 +108,11 @@ BURST_ACK_TICKS = 4
 repeated in case a datagram is lost.
 """
 
+BURST_ANNOUNCEMENT_INTERVALS = 3
+"""Number of gossip intervals after a burst at which the origin tells the members that it skipped.
+Until then, members fetch the burst from its receivers, which spreads the load.
+"""
+
 MAX_BACKLOG_DATAGRAMS = 3
 """Maximum number of datagrams of queued events sent to each member per tick."""
 
@@ -199,7 +204,6 @@ class Broadcasts:
         """The buffered events and their senders, by origin, epoch and sequence number."""
         self._burst_acks_due: dict[str, int] = {}
         """The number of acks still to be sent to each origin of a burst."""
-        self._is_burst_unannounced = False
         self._ticks_since_event = TICK_ROUNDS
         self._next_tick_at = 0
 
@@ -272,7 +276,8 @@ class Broadcasts:
             self._bursts.send(now)
             self._restart_ticks(now)
             if self._bursts.skipped_members():
-                self._timers.set("burst", now + self._timing.gossip_interval, self._announce_burst)
+                due = now + BURST_ANNOUNCEMENT_INTERVALS * self._timing.gossip_interval
+                self._timers.set("burst", due, self._announce_burst)
         else:
             self._bursts.on_sent_individually(first)
             self._gossip(frames[0], (), now)
@@ -412,15 +417,12 @@ class Broadcasts:
             self._schedule_tick(now + self._tick_interval())
 
     def _announce_burst(self, _now: int) -> None:
-        """Tell the members that a finished burst has skipped, if others may not advertise it.
+        """Tell the members that a finished burst has skipped.
 
-        With more origins than a message has marks, newer events can displace the burst's mark.
-        If there are fewer origins so far, this runs again when another one appears.
+        The receivers send their marks to random members, so a member can miss all of them.
         """
-        self._is_burst_unannounced = len(self._streams) <= MAX_MARKS - 1
-        if not self._is_burst_unannounced:
-            for other in self._bursts.skipped_members():
-                self._transport.send(other, self._encode_high_water_marks(), key="high-water marks")
+        for other in self._bursts.skipped_members():
+            self._transport.send(other, self._encode_high_water_marks(), key="high-water marks")
 
     def _send_burst_ack(self, name: str) -> None:
         """Send origin `name` a cumulative ack for the events delivered so far."""
@@ -531,8 +533,6 @@ class Broadcasts:
         dropped_parts = self._reassembler.drop(origin.name)
         stream = EventStream(epoch, replica=replica)
         self._streams[origin.name] = stream
-        if self._is_burst_unannounced and "burst" not in self._timers:
-            self._timers.set("burst", 0, self._announce_burst)
         if previous is not None:
             self._retained_bytes -= previous.retained_bytes
             # If the stream continues, it must repeat a partial event from the first part.
