@@ -119,3 +119,15 @@ async def test_rejected_node_without_data_does_not_start_unless_it_may_found_a_c
                 pass
         async with Node(config("founder", bootstrap=True, **settings)) as founder:
             assert founder.phase == "running"
+
+
+async def test_observer_takes_no_data_from_a_member_without_data(cut_off):
+    settings = config("shell", observer=True, join=[str(cut_off.address)], ready_timeout=0.5)
+    async with Node(settings) as shell, Node(config("old")) as old:
+        await eventually(lambda: len(shell.members(state="alive")) == 2)
+        with pytest.raises(NodeError, match="new is still waiting for its join addresses"):
+            shell.map("points").get("flo", 0)
+        old.map("points")["flo"] = 700
+        await cut_off.join([str(old.address)])
+        await shell.wait_ready(timeout=30)
+        assert shell.map("points")["flo"] == 700
