@@ -30,11 +30,14 @@ class ClusterData:
         """The data of each ready member or directory. Any one of these goals is enough."""
 
     def add_goal(self, source: str, context: CausalContext) -> None:
-        """Record that the member or directory `source` is or was ready, and has `context`."""
+        """Record that the member or directory `source` has the data, which is `context`."""
         if not self._is_complete:
             self._goals[source] = context
             if len(self._goals) > MAX_GOALS:
                 del self._goals[next(iter(self._goals))]
+
+    def has_goal(self, source: str) -> bool:
+        return source in self._goals
 
     def on_handoff(self) -> None:
         """Record that the store covers the handoff or snapshot of a member that had the data."""

@@ -15,6 +15,10 @@ from coterie.node.errors import CopiesUnreachable, NodeError
 NAME_SUFFIX = "-observer"
 """Keeps an automatically named observer from taking the name of a worker that is restarting."""
 
+NO_DATA_REASON = (
+    "this observer has not reached a full member that has the data, and does not read `data_dir`"
+)
+
 
 def effective_config(config: Config) -> Config:
     """Return the settings to run with. An observer may have been given those of its service."""
@@ -38,14 +42,20 @@ class LostWritesError(NodeError):
         )
 
 
+def lacks_service(peer: Peer) -> bool:
+    """Return whether `peer` is an observer without data, for which readiness will bring none."""
+    components = peer.components
+    if not components.observer.is_active or components.cluster_data.has_data():
+        return False
+    return peer.has_caught_up or not components.roster.running_full_members()
+
+
 def require_service(peer: Peer, action: str) -> None:
     """Raise `CopiesUnreachable` if `peer` is an observer that has not reached its service."""
-    state = peer.components.observer
-    roster = peer.components.roster
-    if state.is_active and not state.has_synced() and not roster.running_full_members():
+    if lacks_service(peer):
         raise CopiesUnreachable(
             f"cannot {action}",
-            why="this observer has not reached a full member, and does not read `data_dir`",
+            why=NO_DATA_REASON,
             remedy="start the service first, or run without `observer`",
         )
 
@@ -54,6 +64,6 @@ def unknown_entry_error(subject: str) -> NodeError:
     """Return the error for a missing entry that may be in the data directory of the service."""
     return NodeError(
         f"cannot tell whether {subject} exists",
-        why="this observer has not reached a full member, and does not read `data_dir`",
+        why=NO_DATA_REASON,
         remedy="start the service first, or skip the call if `node.config.observer` is true",
     )
