@@ -74,6 +74,9 @@ class DivergenceRepair:
         member = self._membership.get(name)
         if self._range_sync.is_syncing or member is None or not member.state.running:
             return False
+        if name == self._membership.me.name:
+            # No response would ever come, and the open sync would block all others.
+            return False
         self._store.hashes.invalidate_all()
         self._range_sync.repair(member, now)
         return True
