@@ -81,7 +81,7 @@ def _check_incarnations(hosts: Sequence[Host]) -> Iterator[Finding]:
     tables = {host: host.process.members() for host in hosts}
     own_incarnations = {
         # The ID alone is not unique, because a cloned disk gives two members the same ID.
-        (member.name, member.id): member.incarnation
+        (member.name, member.id): (_epoch(host, member.name), member.incarnation)
         for host, members in tables.items()
         for member in members
         # Incarnations start over with each boot, and a table may still show the previous boot.
@@ -89,9 +89,15 @@ def _check_incarnations(hosts: Sequence[Host]) -> Iterator[Finding]:
     }
     for host, members in tables.items():
         for member in members:
-            reached = own_incarnations.get((member.name, member.id), member.incarnation)
+            epoch, reached = own_incarnations.get((member.name, member.id), (0, member.incarnation))
             if member.name == host.member and member.state != "alive":
                 yield Rule.SELF_IS_ALIVE, host, f"the member considers itself {member.state}"
-            if member.incarnation > reached:
+            # Incarnations also start over when a member returns to a name, in a later epoch.
+            if member.incarnation > reached and _epoch(host, member.name) >= epoch:
                 detail = f"{member.name} is listed with incarnation {member.incarnation}"
                 yield Rule.NO_FORGED_INCARNATION, host, f"{detail}, but has only reached {reached}"
+
+
+def _epoch(host: Host, name: str) -> int:
+    claim = host.process.components.membership.get(name)
+    return 0 if claim is None else claim.epoch
