@@ -72,7 +72,7 @@ A7. A read may see an expiry `EXPIRY_TOLERANCE_SECONDS` early or late. A lease i
     `deadlines`, the tolerance of an expiry is only `EXPIRY_PRECISION_SECONDS`.
 A8. An erasure may be incomplete near a fault, or wait for members that started or stopped. An
     erasure does not cover the memory of a process that has announced its leave and is no longer a
-    member.
+    member, nor an old copy of a data directory that is put back while the erasure runs.
 A9. Each step of a recovery or of a start has a timeout of `WAIT_TIMEOUT_SECONDS`.
 A10. After a fault, rights of a bounded counter may have no heir (DATA-42).
 A11. Once a member has been ready for `DISCOVERY_SECONDS`, not counting faults, the member counts

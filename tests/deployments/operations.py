@@ -393,6 +393,7 @@ class Operator:
             await self.orchestrator.stop([new])
             put_back()
             self._timeline.lost_disks.add(old.name)
+            self._timeline.old_copies[old.name] = trio.current_time()
             self._clients.shards.excuse_losses()
             await self._start(old.host)
             await self.orchestrator.wait_until_ready()

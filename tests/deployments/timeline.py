@@ -55,6 +55,8 @@ class Timeline:
         """The killed members that have neither returned nor been forced to leave."""
         self.lost_disks: set[str] = set()
         """The names of the members whose disks were destroyed, or replaced by old copies."""
+        self.old_copies: dict[str, float] = {}
+        """When the data directory of each member was last replaced by an old copy."""
 
     def fail(self, problem: str) -> None:
         """Raise `ViolationError`, without waiting for the nodes to leave."""

@@ -1,5 +1,6 @@
 """Personal data that one member writes, and that another member erases, often a moment later."""
 
+import math
 from typing import NamedTuple
 
 import trio
@@ -82,7 +83,13 @@ class Erasures(Workload):
         timeline.log(f"{call} returns {erasure}")
         if erasure.complete:
             timeline.counts["complete erasures"] += 1
-            inspected = fleet.alive if are_disks_gone else fleet.processes
+            # An old copy may have replaced a directory after its member had confirmed (A8).
+            replaced = {name: at for name, at in timeline.old_copies.items() if at >= began}
+            inspected = [
+                each
+                for each in (fleet.alive if are_disks_gone else fleet.processes)
+                if each.spawned_at < replaced.get(each.name, math.inf)
+            ]
             self._promises.check_erased(f"{call} is complete", secret.text, inspected)
             self._erased.append(secret)
         elif not timeline.has_fault_since(began):
