@@ -109,7 +109,7 @@ repeated in case a datagram is lost.
 """
 
 BURST_ANNOUNCEMENT_INTERVALS = 3
-"""Number of gossip intervals after a burst at which the origin tells the members that it skipped.
+"""Number of gossip intervals after a burst at which the origin announces it to the skipped members.
 Until then, members fetch the burst from its receivers, which spreads the load.
 """
 
@@ -417,7 +417,7 @@ class Broadcasts:
             self._schedule_tick(now + self._tick_interval())
 
     def _announce_burst(self, _now: int) -> None:
-        """Tell the members that a finished burst has skipped.
+        """Send `HighWaterMarks` to each member that was not a receiver of the latest burst.
 
         The receivers send their marks to random members, so a member can miss all of them.
         """

@@ -43,7 +43,7 @@ class LostWritesError(NodeError):
 
 
 def lacks_service(peer: Peer) -> bool:
-    """Return whether `peer` is an observer without data, for which readiness will bring none."""
+    """Return whether `peer` is an observer without data that is alone, or is already ready."""
     components = peer.components
     if not components.observer.is_active or components.cluster_data.has_data():
         return False
