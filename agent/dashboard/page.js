@@ -77,9 +77,12 @@ export function moveFocus(event) {
  * next keys would run shortcuts. */
 export function keepFocus() {
   let nearest = [];
-  document.addEventListener("pointerdown", ({ target }) => target !== document.activeElement && (nearest = []));
+  // A dialog returns the focus to its opener, which may be gone by then. Both listeners therefore
+  // keep the opener's surroundings while the dialog is in use.
+  document.addEventListener("pointerdown", ({ target }) => {
+    if (target !== document.activeElement && !target.closest("dialog")) nearest = [];
+  });
   document.addEventListener("focusin", ({ target }) => {
-    // A dialog returns the focus to its opener, which may be gone by then.
     if (target.closest("dialog")) return;
     const row = target.closest("li");
     nearest = [target, row, row?.nextElementSibling, row?.previousElementSibling, target.closest(".value-pane"), target.closest(".halves"), target.closest(".panel")];

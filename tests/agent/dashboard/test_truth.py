@@ -213,6 +213,17 @@ def test_force_leave_names_the_shards_that_it_gives_up(visit):
         until(lambda: tab.value("document.activeElement !== document.body"))
 
 
+def test_focus_returns_to_the_panel_if_a_member_leaves_while_its_dialog_is_in_use(visit):
+    with ready_agents(["a", "b"]) as (first, second):
+        tab = visit(first.http)
+        tab.click(".graph .member text", "b")
+        tab.click("dialog dt", "address")
+        second.terminate()
+        until(lambda: not tab.text(".graph .member:not(.me)"))
+        tab.click("dialog [aria-label=Close]")
+        until(lambda: tab.value("document.activeElement.closest('#members') !== null"))
+
+
 def test_refusal_of_a_force_leave_is_shown(visit):
     with ready_agents(["a", "b"]) as (first, second):
         tab = visit(first.http)
