@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPException
+from threading import Event
 from urllib.request import urlopen
 from uuid import uuid4
 
@@ -21,6 +22,9 @@ from tests.waiting import until
 
 RATE, DAILY = 40, 300
 """The rates of the two limits in `workers_app.py`."""
+
+WINDOW_SECONDS = 2
+MIN_LOAD_SECONDS = 13
 
 
 @pytest.fixture
@@ -58,27 +62,40 @@ def send_request(port, responses):
 def test_limits_hold_while_workers_are_killed(server, port):
     responses = []
     until(lambda: send_request(port, responses), 120)
-    until(lambda: len(children(server)) == 4)
-    end = time.monotonic() + 13
+    is_done = Event()
+    killed = set()
 
     def hammer():
-        while time.monotonic() < end:
+        while not is_done.is_set():
             send_request(port, responses)
             # About 100 requests per second in total, which is five times the limit.
             time.sleep(0.05)
 
+    def have_all_admitted():
+        admitting = {response["pid"] for response in responses if response["exact"]}
+        return len(admitting.intersection(children(server)) - killed) == 4
+
     with ThreadPoolExecutor(6) as pool:
         hammering = [pool.submit(hammer) for _ in range(6)]
-        while time.monotonic() < end:
-            os.kill(random.choice(children(server)), signal.SIGKILL)
-            # A replacement worker needs a few seconds to acquire its quota.
-            time.sleep(4)
+        began = time.monotonic()
+        try:
+            until(have_all_admitted, 50)
+            for _ in range(4):
+                victim = random.choice(children(server))
+                os.kill(victim, signal.SIGKILL)
+                killed.add(victim)
+                # A further kill before the replacement is at work would leave no majority.
+                until(have_all_admitted, 50)
+            until(lambda: time.monotonic() > began + MIN_LOAD_SECONDS)
+        finally:
+            is_done.set()
+        windows = (time.monotonic() - began) / WINDOW_SECONDS
         for each in hammering:
             each.result()
     admitted = Counter(response["window"] for response in responses if response["exact"])
     del admitted[None]
     assert max(admitted.values()) <= RATE
     # The surviving workers keep admitting requests.
-    assert sum(admitted.values()) > 3 * RATE
+    assert sum(admitted.values()) > windows * RATE / 2
     near = sum(response["near"] for response in responses)
     assert DAILY * 0.8 < near < DAILY * 1.5

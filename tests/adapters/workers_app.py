@@ -22,4 +22,4 @@ def application(environ, start_response):
     same = window == exact.reset_at()
     body = {"window": window if same else None, "exact": admitted, "near": near.hit()}
     start_response("200 OK", [("Content-Type", "application/json")])
-    return [json.dumps(body).encode()]
+    return [json.dumps(body | {"pid": os.getpid()}).encode()]
