@@ -76,9 +76,9 @@ async def run_kinship(name: str, bind: str, join: str, secret: str) -> None:
     await cluster.start()
     events = cluster.events()
     log_ready(name, bind)
-    for member in cluster.members():
-        if member.name != name:
-            log("MemberJoined", member.name)
+    for known in cluster.members():
+        if known.name != name:
+            log("MemberJoined", known.name)
     async for event in events:
         if member := getattr(event, "member", None):
             kind = type(event).__name__
