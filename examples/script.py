@@ -5,14 +5,9 @@
 Start the script in several terminals.
 """
 
-import signal
-import sys
 import time
 
 from coterie import BlockingNode, Config
-
-# Exit normally on SIGTERM, so that the node leaves the cluster gracefully.
-signal.signal(signal.SIGTERM, lambda *_: sys.exit())
 
 with BlockingNode(Config.local("script-example")) as node:
     for _ in range(60):

@@ -1,4 +1,4 @@
-"""Marks the tests that create a network namespace, and runs programs in such a namespace."""
+"""Marks the tests that create a namespace, and runs programs in such a namespace."""
 
 import json
 import os
@@ -9,7 +9,10 @@ import textwrap
 
 import pytest
 
-UNSHARE = ["unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]), "--net"]
+AS_ROOT = ["unshare", *([] if os.geteuid() == 0 else ["--map-root-user"])]
+UNSHARE = [*AS_ROOT, "--net"]
+CONTAINER = [*AS_ROOT, "--pid", "--fork", "--kill-child", "--mount-proc"]
+"""Runs a command as process 1 of a PID namespace, whose other processes die with it."""
 
 
 def can_create_namespaces():
@@ -23,6 +26,12 @@ def can_create_namespaces():
 networks = pytest.mark.skipif(
     not can_create_namespaces(),
     reason="network namespaces require Linux, ip and sufficient privileges",
+)
+
+containers = pytest.mark.skipif(
+    shutil.which("unshare") is None
+    or subprocess.run([*CONTAINER, "true"], capture_output=True, check=False).returncode != 0,
+    reason="PID namespaces require Linux and sufficient privileges",
 )
 
 

@@ -43,11 +43,16 @@ class InitialDataMissing(NodeError):  # noqa: N818  (names a state)
         )
 
 
-def may_block() -> bool:
-    """Return whether the calling thread is outside of event loops and batches."""
+def holds_node_lock() -> bool:
+    """Return whether the calling thread is blocking the thread of any node, as in a batch."""
     # A module that has not been imported cannot be in use.
     node_lock = sys.modules.get("coterie.node.concurrency.node_lock")
-    if getattr(node_lock, "is_any_lock_held", lambda: False)():
+    return bool(getattr(node_lock, "is_any_lock_held", lambda: False)())
+
+
+def may_block() -> bool:
+    """Return whether the calling thread is outside of event loops and batches."""
+    if holds_node_lock():
         return False
     get_asyncio_loop = getattr(sys.modules.get("asyncio"), "get_running_loop", None)
     get_trio_token = getattr(sys.modules.get("trio.lowlevel"), "current_trio_token", None)

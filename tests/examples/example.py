@@ -96,7 +96,7 @@ class Example:
         until(lambda: counter.value >= number, WAIT_TIMEOUT_SECONDS)
         assert counter.value == number
 
-    def stop(self, *processes, by=signal.SIGTERM):
+    def stop(self, *processes, by=signal.SIGTERM, status=0):
         """Stop `processes` gracefully, and assert that all of the example's members have left."""
         for process in processes:
             # A terminal sends SIGINT to the whole process group.
@@ -105,7 +105,7 @@ class Example:
             else:
                 process.send_signal(by)
         for process in processes:
-            assert process.wait(WAIT_TIMEOUT_SECONDS) == 0, self.log
+            assert process.wait(WAIT_TIMEOUT_SECONDS) == status, self.log
         # A member waits only briefly for acks, so it can exit before a busy observer has read its
         # announcement. Without an announcement, the member would stay listed as failed.
         with suppress(pytest.fail.Exception):

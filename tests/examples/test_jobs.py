@@ -133,7 +133,7 @@ def test_script_processes_share_counter(example):
     with site.replacing():
         first.kill()
         third = site.start("python")
-    site.stop(second, third)
+    site.stop(second, third, status=-signal.SIGTERM)
     steps, printed = site.observer.counter("steps").value, site.log.count(" steps by ")
     assert steps - printed in (-1, 0, 1), "only the step interrupted by the kill may differ"
 
