@@ -12,6 +12,8 @@ DEBIAN = {
     "mkfs.btrfs": "btrfs-progs",
     "mkfs.ext4": "e2fsprogs",
     "mkfs.xfs": "xfsprogs",
+    "nft": "nftables",
+    "nsenter": "util-linux",
     "promtool": "prometheus",
     "protoc": "protobuf-compiler",
     "ruby": "ruby-grpc",
