@@ -43,7 +43,7 @@ from coterie.gossip.sharding.names import MAP_PREFIX_BYTES, NAMES_SECTION
 from coterie.gossip.sharding.shard_numbers import shard_of
 from coterie.gossip.sharding.snapshot_format import SnapshotEncoder, decode_snapshot, empty_snapshot
 from coterie.node import NodeError, internal_api
-from coterie.node.backup.backup import HEADER, SHARDED_HEADER, BackupEncoder, read_chunks
+from coterie.node.backup.file_format import HEADER, SHARDED_HEADER, BackupEncoder, read_chunks
 from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.platform import sync_directory
 from coterie.node.storage.atomic_file import AtomicFile

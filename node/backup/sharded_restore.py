@@ -35,7 +35,7 @@ from coterie.gossip.sharding.snapshot_format import decode_snapshot, empty_snaps
 from coterie.gossip.sharding.snapshots import ReplicaState
 from coterie.gossip.sharding.transfers import MAX_TRANSFER_BYTES, MAX_TRANSFER_SHARDS
 from coterie.gossip.sharding.writes import ShardStoreFull
-from coterie.node.backup.backup import read_chunks, read_writer_table
+from coterie.node.backup.file_format import read_chunks, read_writer_table
 from coterie.node.backup.sharded_backup import SnapshotReader
 from coterie.node.configuration.durations import NS
 from coterie.node.data.pickle_policy import is_unpickled

@@ -6,7 +6,7 @@ from coterie.agent import attach
 from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.applications import find_socket
 from coterie.cli.subcommands import coordination
-from coterie.node.backup import backup
+from coterie.node.backup import backup, file_format
 from tests.cli.running import run_failing, run_ok, run_reporting
 from tests.node.sharded_cluster import member
 from tests.waiting import until
@@ -35,7 +35,7 @@ def test_backup_fails_with_the_reason_and_keeps_the_file(capsys, tmp_path, monke
     assert "after 0.05 s" in run_failing(capsys, 4, "backup", str(path), "--skip-sharded")
     assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"good"]
     run_reporting(capsys, "backup", str(path), "--allow-unready")
-    assert path.read_bytes().startswith(backup.HEADER)
+    assert path.read_bytes().startswith(file_format.HEADER)
 
 
 def test_backup_route_responds_with_503(application):

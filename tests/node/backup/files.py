@@ -1,6 +1,6 @@
 """Builds backup files without a node."""
 
-from coterie.node.backup.backup import HEADER, BackupEncoder
+from coterie.node.backup.file_format import HEADER, BackupEncoder
 
 
 def encode_backup(chunks, key=b"", header=HEADER):

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from coterie import AsyncioNode, BlockingNode, Node
 from coterie.gossip.restore.options import RestoreOptions
 from coterie.node import BackupError
-from coterie.node.backup.backup import read_chunks, verify
+from coterie.node.backup.file_format import read_chunks, verify
 from coterie.node.backup.operations import restore_file
 from tests.crdt.corruption import mutated
 from tests.node.backup.files import encode_backup

@@ -6,7 +6,7 @@ import pytest
 
 from coterie import AsyncioNode, Node
 from coterie.node import CallTimeout
-from coterie.node.backup import backup
+from coterie.node.backup import backup, file_format
 from tests.node.sharded_cluster import cluster, fill, member, on_peer
 from tests.node.trio_nodes import config
 from tests.waiting import until
@@ -39,7 +39,7 @@ async def check_async_node(node, path):
             await node.backup(path)
         assert path.read_bytes() == b"good"
         await node.backup(path, allow_unready=True)
-    assert path.read_bytes().startswith(backup.HEADER)
+    assert path.read_bytes().startswith(file_format.HEADER)
 
 
 async def test_trio_node_needs_allow_unready(path):
