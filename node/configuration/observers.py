@@ -56,7 +56,7 @@ def require_service(peer: Peer, action: str) -> None:
         raise CopiesUnreachable(
             f"cannot {action}",
             why=NO_DATA_REASON,
-            remedy="start the service first, or run without `observer`",
+            remedy="start the service first",
         )
 
 

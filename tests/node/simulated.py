@@ -51,6 +51,12 @@ async def add(cluster, *names):
     await ready(cluster, *names)
 
 
+async def start_new(cluster, name, /, **settings):
+    """Start `name` with an empty disk, and with `settings` instead of its previous ones."""
+    cluster._per_node = {**cluster._per_node, name: settings}
+    return await cluster.restart(name, lose_disk=True)
+
+
 def vanish(cluster, name):
     """Kill a node and keep its address silent."""
     others = [other for other in cluster.names if other != name]
