@@ -1,12 +1,17 @@
 """`fast_forward` has the results of a sleep, and costs little while nothing happens."""
 
 import asyncio
+import time
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
 import trio
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
 
 from coterie.sim.app import SimulatedCluster, run
+from coterie.sim.app.fast_forward import STEP_SECONDS
 from tests.node.simulated import simulated
 
 DAY = 86_400
@@ -45,6 +50,50 @@ def test_results_equal_those_of_a_sleep():
             return seen, trio.current_time(), [member.state for member in node.members()]
 
     assert run(scenario, True, seed=1).value == run(scenario, False, seed=1).value
+
+
+def record_ticks(backend, periods, seed, *, is_fast):
+    """Return the times at which loops with `periods` tick on one node, from a common start."""
+    ticks = {period: [] for period in periods}
+    sleep = asyncio.sleep if backend == "asyncio" else trio.sleep
+
+    async def tick(period):
+        began = time.monotonic()
+        while True:
+            await sleep(period)
+            ticks[period].append(round(time.monotonic() - began, 1))
+
+    async def scenario():
+        async with SimulatedCluster(1) as cluster:
+            group = asyncio.TaskGroup() if backend == "asyncio" else trio.open_nursery()
+            with suppress(BaseExceptionGroup):
+                async with group as tasks:
+                    for period in periods:
+                        if backend == "asyncio":
+                            tasks.create_task(tick(period))
+                        else:
+                            tasks.start_soon(tick, period)
+                    await (cluster.fast_forward if is_fast else sleep)(90.05)
+                    raise TimeoutError
+
+    run(scenario, seed=seed, backend=backend)
+    return ticks
+
+
+@pytest.mark.slow
+@settings(max_examples=30, deadline=None)
+@example(backend="trio", periods={10}, seed=0)
+@given(
+    backend=st.sampled_from(["trio", "asyncio"]),
+    # In thirds of the interval between the checks of `fast_forward`, so that many timers coincide.
+    periods=st.sets(st.sampled_from([3, 6, 10, 15, 30, 90, 300]), min_size=1, max_size=2),
+    seed=st.integers(0, 1000),
+)
+def test_timers_of_the_application_fire_as_during_a_sleep(backend, periods, seed):
+    seconds = [round(period * STEP_SECONDS / 3, 1) for period in sorted(periods)]
+    fast = record_ticks(backend, seconds, seed, is_fast=True)
+    assert all(fast.values())
+    assert fast == record_ticks(backend, seconds, seed, is_fast=False)
 
 
 @pytest.mark.slow
