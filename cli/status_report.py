@@ -48,8 +48,8 @@ AGREEMENT_LABELS = {
 }
 
 SIZE_LABELS = {
-    "memory": Label("keys and values", "byte"),
-    "memory_limit": Label("limit on keys and values", "byte"),
+    "memory": Label("memory of the entries", "byte"),
+    "memory_limit": Label("limit on that memory", "byte"),
     "disk": Label("database on disk", "byte"),
     "disk_limit": Label("limit on the database", "byte"),
 }
