@@ -42,6 +42,8 @@ class LastCopy:
         """Whether this member has left without a warning, and no running member has a disk."""
         self.has_lost_data = False
         """Whether data ends with this process, although other members remain."""
+        self.is_standalone = False
+        """Whether the settings allow for no cluster, as in a unit test. The driver may set this."""
 
     # Asking the join addresses.
 
@@ -116,11 +118,15 @@ class LastCopy:
             self._relies_on_memory_of_others = not has_any_disk
         elif has_disk(self._membership.me.extensions):
             self._warnings.warn("last holder", now)
-        else:
+        elif not self._is_disposable():
             # Either the whole cluster has stopped ("last copy"), or the handoff has failed.
             is_last = not remaining and not copies.may_failed_member_have_data()
             self._warnings.warn("last copy" if is_last else "data lost", now)
             self.has_lost_data = bool(remaining)
+
+    def _is_disposable(self) -> bool:
+        """Return whether the data was meant to end with this member, which nobody has joined."""
+        return self.is_standalone and len(list(self._membership.claims())) == 1
 
     def warn_after_announcement(self, has_ack_from: Callable[[str], bool], now: int) -> None:
         """Warn if the data is only in the memory of members that may not outlive this member.
@@ -128,7 +134,7 @@ class LastCopy:
         The others may all have left at the same time, each relying on the rest. And a member that
         does not respond may be dead, or may only be cut off.
         """
-        if not self._relies_on_memory_of_others:
+        if not self._relies_on_memory_of_others or self._is_disposable():
             return
         copies = self._handoff.copies
         running = [other.name for other in self._membership.full_others()]

@@ -15,7 +15,7 @@ from coterie.sim.plans.values import ABSENT, Unordered, entry_of, previews, read
 from coterie.sim.simulation import Simulation
 from coterie.sim.value_paths import NESTABLE_TYPES, ValuePath, values_equal
 
-EXPECTED = Invariant("expected", "a node holds the value that the plan expects")
+EXPECTED = Invariant("expected", "an `expect` step must match the value of its node")
 
 
 def check_arguments(given: Mapping[str, Any]) -> None:

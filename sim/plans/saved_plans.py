@@ -20,6 +20,8 @@ from coterie.sim.plans.plan import Plan, PlanError, check_table
 SAVED_PLANS_DIR = Path("tests/seeds")
 """The directory in which `coterie sim shrink` saves plans, relative to the working directory."""
 
+PYTEST_ADVICE = "simulate an application with pytest and the fixture `simulated_cluster`"
+
 MAX_FILE_BYTES = 16 * 1024 * 1024
 """The maximum size of a plan file. A larger file was almost certainly given by mistake."""
 
@@ -111,6 +113,8 @@ def load(path: Path) -> SavedPlan:
 
 def _describe_parse_error(path: Path, text: str, error: Exception) -> str:
     """Return the format in which `text` was read from `path`, what is wrong, and the remedy."""
+    if path.suffix == ".py":
+        return f"a plan is TOML or JSON, not Python; try: {PYTEST_ADVICE}"
     why = str(error)
     remedy = "correct the syntax"
     # Word processors and web pages replace quotes and spaces with lookalikes that are hard to spot.

@@ -128,6 +128,9 @@ def test_default_stream_raises_without_a_keep_alive(agent, monkeypatch):
         ("POST v1/query", {}, '{"timeout": 40}', 40),
         ("POST v1/query", {}, "[]", 5),
         ("POST v1/erase", {}, "{}", 60),
+        ("DELETE v1/names/m", {}, None, 610),
+        ("DELETE v1/maps/m", {"acks": "2", "timeout": "5s"}, None, 605),
+        ("DELETE v1/maps/m/key", {}, None, 10),
         ("POST v1/members/expel", {}, "{}", 30),
     ],
 )

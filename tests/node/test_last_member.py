@@ -3,6 +3,8 @@
 import pytest
 import trio
 
+from coterie import BlockingNode, Config
+from coterie.node.threaded.log_thread import log_thread
 from coterie.sim.app import SimulatedCluster
 from tests.marks import few
 from tests.node.simulated import leave_together, logged, ready, simulated
@@ -91,3 +93,11 @@ async def test_last_member_relies_on_the_disk_of_a_killed_member_only_for_older_
         await cluster.leave("n1")
         await cluster.leave("n0")
         assert reports(caplog) == expected
+
+
+@pytest.mark.parametrize("has_fixed_port", [False, True])
+def test_only_the_node_of_a_unit_test_closes_without_an_error(caplog, port, has_fixed_port):
+    with BlockingNode(Config(bind=f"127.0.0.1:{port * has_fixed_port}")) as node:
+        node.map("m")["k"] = 1
+    log_thread.flush(30)
+    assert ("its data is lost" in caplog.text) == has_fixed_port

@@ -64,3 +64,32 @@ async def test_refusal_names_no_missing_token_file(monkeypatch, tmp_path, has_fa
     problem = assert_problem(response, status)
     assert problem.get("token_file") == (str(paths[1]) if has_fallback else None)
     assert (str(paths[1]) if has_fallback else "write its token") in problem["detail"]
+
+
+@linux_only
+async def test_token_admits_the_own_user_at_a_mapped_address(monkeypatch):
+    monkeypatch.setattr(platform, "socket_owner", lambda *_: None)
+    async with served() as address:
+        port = int(address.rpartition(":")[2])
+        token = local_users.tokens["127.0.0.1", port]
+        assert local_users.read_token(("::ffff:127.0.0.1", port)) == token
+
+
+@linux_only
+def test_root_reads_the_token_of_another_user_but_follows_no_link(monkeypatch, tmp_path):
+    if os.geteuid() != 0:
+        pytest.skip("changing the user requires root")
+    monkeypatch.setattr(platform, "SHARED_DIRS", [str(tmp_path)])
+    address = "127.0.0.1", 1
+    own = local_users.token_files(address)[0]
+    path = tmp_path / f"coterie-{NOBODY}" / own.parent.name / own.name
+    path.parent.mkdir(parents=True)
+    path.write_text("abc123", "ascii")
+    for each in (path, path.parent, path.parent.parent):
+        os.chown(each, NOBODY, -1)
+    assert local_users.read_token(address) == "abc123"
+    (private := tmp_path / "private").write_text("password", "ascii")
+    for link in (path.symlink_to, path.hardlink_to):
+        path.unlink()
+        link(private)
+        assert local_users.read_token(address) is None

@@ -19,6 +19,7 @@ from coterie.bench.past_starts import add_past_starts
 from coterie.gossip import Address
 from coterie.gossip.effects import OperatorWarning, QuorumView
 from coterie.gossip.expiry.saved_deadlines import SavedDeadlines
+from coterie.gossip.roster import AbsentDirectory, Roster
 from coterie.gossip.wire.envelope import MAX_DATAGRAM
 from coterie.gossip.wire.messages import LagReport
 from coterie.node import Node
@@ -410,6 +411,18 @@ async def test_rights_without_a_holder_are_reported_until_they_are_recovered():
         node.force_leave("unused", take_rights=True)
         assert await findings_of(node, "data.rights") == []
         assert stock.rights == 17
+
+
+async def test_rights_of_a_replaced_host_are_recovered_by_declaring_its_disk_gone(monkeypatch):
+    async with Node(config("one")) as node:
+        serve_stats(node)
+        stock = node.bounded("stock")
+        stock._write(stock._prefix + b"exited", (7, 0, ()))
+        absent = [AbsentDirectory("web-2", "id", is_awaited=True)]
+        monkeypatch.setattr(Roster, "absent_directories", lambda _: absent)
+        findings = (await examine(node))["findings"]
+    (remedy,) = (each["remedy"] for each in findings if each["check"] == "data.rights")
+    assert remedy.index("force-leave web-2 --disk-gone") < remedy.index("--take-rights")
 
 
 async def test_rights_of_a_primary_are_not_reported_on_its_standby(tmp_path):

@@ -1,6 +1,7 @@
 """The CLI imports, edits, expires and erases the values of an embedded node truthfully."""
 
 import json
+import re
 import subprocess
 import sys
 from secrets import token_hex
@@ -202,3 +203,12 @@ def test_other_invalid_json_is_not_called_json_lines(node, capsys, tmp_path, tex
     message = run_failing(capsys, 2, "register", "set", "r", "--file", str(tmp_path / "file"))
     assert "invalid JSON: " in message
     assert "JSON Lines" not in message
+
+
+def test_import_with_invalid_base64_names_its_key(agent, capsys, tmp_path):
+    content = '{\n"good": 1,\n"photo": [{"base64": "?", "$coterie": true}]\n}'
+    (tmp_path / "entries.json").write_text(content, "utf-8")
+    file = str(tmp_path / "entries.json")
+    assert re.search(
+        "line 3.*photo", run_failing(capsys, 2, "map", "update", "b64", "--file", file)
+    )

@@ -15,7 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 
 import coterie
 from coterie import AsyncioNode, BlockingNode, Node
-from coterie.crdt import CrdtError, Delta, LWWMap, ORSet
+from coterie.crdt import CrdtError, Delta, LWWMap, ORSet, PNCounter
 from coterie.crdt.store.store import INTERNAL
 from coterie.gossip.coordination.ownership import _key_hash
 from tests.node.trio_nodes import config
@@ -267,3 +267,11 @@ def test_members_and_instances_compare_and_hash_without_round_trip_times():
 def test_assignment_to_an_ormap_explains_the_alternative():
     with BlockingNode(config("a")) as node, pytest.raises(TypeError, match=r"try: call register"):
         node.ormap("carts")["ann"] = 1
+
+
+def test_result_of_a_write_refuses_a_comparison_with_a_number():
+    delta = PNCounter("a").increment()
+    for compare in (lambda: delta == 1, lambda: delta != 1.0, lambda: delta in (0, 1)):
+        with pytest.raises(TypeError, match=r"read `\.value`"):
+            compare()
+    assert delta not in (None, True, "1")
