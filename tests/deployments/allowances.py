@@ -34,8 +34,9 @@ P11. After an outage in the scenario `batches`, at most three batches are writte
 P12. After a fault during a bulk operation, the cluster recovers before the restart, the new member,
     the backup and the erasure. An application cancels its own sharded writes before it leaves. In
     the scenario `bursts`, no pull is compacted between the burst and the fault, and the links of a
-    replicated burst have no random loss. A sharded entry that an interrupted restore has merged on
-    one replica, but never confirmed, may take `AFTERMATH_SECONDS` to reach the other replicas.
+    replicated burst have no random loss. Before a late return, no link is slow. A sharded entry
+    that an interrupted restore has merged on one replica, but never confirmed, may take
+    `AFTERMATH_SECONDS` to reach the other replicas.
     Before a late return, the other members use a gap table and have truncated their logs behind the
     gaps. They make no deletes while the writer is cut off (DATA-21).
 

@@ -75,6 +75,17 @@ def test_agent_leaves_with_a_program_that_has_no_handler(host, peer):
     wait_for_leave(peer)
 
 
+def test_agent_that_is_still_starting_leaves(host, peer):
+    # The download keeps the agent starting for a while.
+    peer.map("large").update(dict.fromkeys(map(str, range(20_000)), 1))
+    program = f"import {SHOP} as shop, time; shop.log_in(); time.sleep(60)"
+    container = host.spawn(*CONTAINER, sys.executable, "-c", program)
+    until(lambda: len(peer.members()) == 2, interval=0.001)
+    psutil.Process(container.pid).children()[0].terminate()
+    assert container.wait(60) == 143
+    wait_for_leave(peer)
+
+
 @pytest.mark.usefixtures("peer")
 def test_agent_outlasts_a_recycled_worker_and_a_reload(host):
     server, master = start(host, *GUNICORN, "--max-requests=2", SHOP)

@@ -22,6 +22,29 @@ async def test_first_decrement_after_a_clean_restart_has_the_rights(size):
 
 
 @simulated
+async def test_start_waits_for_a_borrower_that_restarts_a_moment_later():
+    async def restart_borrower():
+        await trio.sleep(delay)
+        await cluster.restart("n1")
+
+    async with SimulatedCluster(2) as cluster, trio.open_nursery() as nursery:
+        await keep_first(cluster, 2)
+        cluster["n0"].counter("warm").increment()
+        await cluster.leave("n1")
+        await cluster.leave("n0")
+        began = trio.current_time()
+        await cluster.restart("n0")
+        delay = trio.current_time() - began + 0.3
+        await cluster.restart("n1")
+        cluster["n0"].bounded("stock").increment(100)
+        await cluster.converged()
+        await cluster.leave("n0")
+        await cluster.leave("n1")
+        nursery.start_soon(restart_borrower)
+        (await cluster.restart("n0")).bounded("stock").decrement()
+
+
+@simulated
 async def test_start_waits_at_most_a_second_for_a_borrower_that_is_cut_off():
     async def time_restart(counter):
         async with SimulatedCluster(2) as cluster:

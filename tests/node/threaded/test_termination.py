@@ -142,6 +142,31 @@ def test_other_threads_see_no_effect_of_the_leave(run, peer):
     wait_for_leave(peer)
 
 
+@pytest.mark.parametrize("needed", ["with lock: pass", "other.counter('c').increment()"])
+def test_batch_of_another_thread_ends_although_it_needs_what_the_signal_stops(run, peer, needed):
+    process = run(START, f"""
+        other = BlockingNode(Config(bind="127.0.0.1:0")).start()
+        lock, is_open = threading.Lock(), threading.Event()
+
+        def sell():
+            with node.batch():
+                node.counter("sales").increment()
+                is_open.set()
+                while not other._lock.is_holding_callers:
+                    time.sleep(0.01)
+                {needed}
+
+        with lock:
+            threading.Thread(target=sell).start()
+            is_open.wait()
+            terminate()
+        time.sleep(60)
+        """)  # fmt: skip
+    assert finish(process) == (-signal.SIGTERM, [])
+    wait_for_leave(peer)
+    assert peer.counter("sales").value == 1
+
+
 def test_signal_that_is_delivered_twice_counts_once(run, peer):
     process = run(START, "with node.batch():\n terminate(); terminate()\ntime.sleep(60)")
     assert finish(process) == (-signal.SIGTERM, [])
