@@ -70,7 +70,8 @@ def test_new_member_is_compared_with_tcp_over_the_emulated_link():
 
 @pytest.mark.usefixtures("privileged")
 @pytest.mark.parametrize(
-    "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]
+    "number",
+    [signal.SIGINT, pytest.param(signal.SIGTERM, marks=[pytest.mark.long, pytest.mark.root])],
 )
 def test_signal_removes_processes_and_files(number):
     with benchmark("--only", "long link", "--scale", "0.01") as (process, directory):
