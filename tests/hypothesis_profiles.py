@@ -1,8 +1,8 @@
 """Hypothesis profiles. Examples are the same in every run, and no test has a deadline.
 
 `make test` draws only 12 examples per property, because many laws apply to each type. CI draws 100
-(`HYPOTHESIS_PROFILE=ci`), and `make long` draws 120 (`many`). The `explore` profile draws new
-examples in every run.
+(`HYPOTHESIS_PROFILE=ci`), and `make sweep-tests` draws 120 (`many`). The `explore` profile draws
+new examples in every run.
 """
 
 import os

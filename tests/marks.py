@@ -1,4 +1,4 @@
-"""Splits parametrized cases between CI and `make long`, and marks tests that need one system."""
+"""Splits parametrized cases between CI and longer runs, and marks tests that need one system."""
 
 import sys
 
@@ -15,11 +15,16 @@ def unix_only(feature):
     return pytest.mark.skipif(sys.platform == "win32", reason=f"Windows has no {feature}")
 
 
-def few(cases, number=1):
-    """Return `cases` with all but the first `number` of them marked `long`."""
+def few(cases, number=1, mark=pytest.mark.long):
+    """Return `cases` with all but the first `number` of them marked `long`, or with `mark`."""
     cases = list(cases)
     first, others = cases[:number], cases[number:]
-    return [*first, *(pytest.param(*parts(case), marks=pytest.mark.long) for case in others)]
+    return [*first, *(pytest.param(*parts(case), marks=mark) for case in others)]
+
+
+def few_seeds(seeds, number=1):
+    """Return `seeds` with all but the first `number` of them left to `make sweep-tests`."""
+    return few(seeds, number, pytest.mark.sweep)
 
 
 def parts(case):

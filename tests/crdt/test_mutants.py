@@ -1,14 +1,8 @@
-"""Checks that every planted defect is caught by its designated test."""
+"""The planted defects still fit the code. `show_mutants.py` checks that the tests catch them."""
 
 import pytest
 
 from tests.crdt.mutants import MUTANTS, Mutant
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("mutant", MUTANTS, ids=repr)
-def test_mutant_is_caught(mutant: Mutant) -> None:
-    assert mutant.is_caught(), f"{mutant!r} survives {mutant.check}"
 
 
 @pytest.mark.source_dependent

@@ -17,6 +17,7 @@ MISSING = [tool for tool in ("buildah", "debootstrap") if shutil.which(tool) is 
 
 @networks
 @pytest.mark.long
+@pytest.mark.root
 @pytest.mark.timeout(1800)
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can build an image without an engine")
 @pytest.mark.skipif(bool(MISSING), reason=f"not installed: {' and '.join(MISSING)}")

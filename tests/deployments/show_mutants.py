@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import count
+from multiprocessing import Pool
 
 from tests.deployments.history import History, run_history, run_scenario
-from tests.deployments.scenarios.catalog import count_seeds
 from tests.planting import Bug
 
 MAX_CPU_SECONDS = 300
@@ -144,7 +144,7 @@ SCENARIO_MUTANTS = {
             "gossip.lifecycle.cluster_data:ClusterData.wait_reason", "self.may_found or", "True or"
         ),
         "last-copy-does-not-wait": Bug(
-            "gossip.lifecycle.last_copy:LastCopy.awaits_silent_address",
+            "gossip.lifecycle.silent_addresses:SilentAddresses.is_waiting",
             "bool(self._addresses)",
             "False",
         ),
@@ -360,14 +360,9 @@ MUTANTS = HISTORY_MUTANTS | {
 
 def find_catch(name: str) -> tuple[History | None, float]:
     """Return the first run that fails only with the mutant `name`, and the CPU seconds so far."""
-    run = run_history
-    first_seed = FIRST_SEEDS.get(name, 0)
-    seeds = count(first_seed)
-    if name in SCENARIO_OF:
-        run = partial(run_scenario, SCENARIO_OF[name])
-        seeds = range(first_seed, first_seed + count_seeds(SCENARIO_OF[name]))
+    run = partial(run_scenario, SCENARIO_OF[name]) if name in SCENARIO_OF else run_history
     seconds = 0.0
-    for seed in seeds:
+    for seed in count(FIRST_SEEDS.get(name, 0)):
         with MUTANTS[name].planted():
             history = run(seed)
         seconds += history.cpu_seconds
@@ -380,17 +375,23 @@ def find_catch(name: str) -> tuple[History | None, float]:
     return None, seconds
 
 
+def describe_search(name: str) -> tuple[bool, str]:
+    """Return whether a run catches the mutant `name`, and its row of the table."""
+    history, seconds = find_catch(name)
+    outcome = "SURVIVED"
+    if history:
+        outcome = f"seed {history.seed}: {history.failure.splitlines()[-1]:.200}"
+    source = SCENARIO_OF.get(name, "histories")
+    return history is not None, f"{name:40} {source:15} {seconds:5.1f} CPU s  {outcome}"
+
+
 def main(names: list[str]) -> int:
     """Print one row per mutant as soon as its result is known."""
     survivors = 0
-    for name in names or MUTANTS:
-        history, seconds = find_catch(name)
-        survivors += history is None
-        outcome = "SURVIVED"
-        if history:
-            outcome = f"seed {history.seed}: {history.failure.splitlines()[-1]:.200}"
-        source = SCENARIO_OF.get(name, "histories")
-        print(f"{name:40} {source:15} {seconds:5.1f} CPU s  {outcome}", flush=True)
+    with Pool() as pool:
+        for is_caught, row in pool.imap_unordered(describe_search, names or MUTANTS):
+            survivors += not is_caught
+            print(row, flush=True)
     print(f"{len(names or MUTANTS)} deployment mutants, {survivors} survived")
     return 1 if survivors else 0
 

@@ -16,6 +16,7 @@ def simulated(scenario, **options):
     def test(**arguments):
         run(functools.partial(scenario, **arguments), seed=1, **options)
 
+    test.is_simulated = True
     return test
 
 

@@ -13,7 +13,7 @@ import trio
 
 from coterie.node import ElementAdded, ElementRemoved, EntryDeleted, EntryPut, Snapshot
 from coterie.sim.app import SimulatedCluster, run
-from tests.marks import few
+from tests.marks import few_seeds
 
 NAMES = ["cart", "carts", "visits"]
 KINDS = ["map", "set", "ormap", "register", "mvregister", "flag", "counter", "counter", "bounded"]
@@ -215,6 +215,6 @@ async def play(seed, directory):
             await history.check(primary, names)
 
 
-@pytest.mark.parametrize("seed", few(range(40), 2))
+@pytest.mark.parametrize("seed", few_seeds(range(40), 2))
 def test_members_and_watches_agree_with_the_model(seed, tmp_path):
     run(play, seed, tmp_path, seed=seed)

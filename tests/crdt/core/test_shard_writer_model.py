@@ -170,7 +170,7 @@ def is_history_exact(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("histories", [50, pytest.param(3000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("histories", [50, pytest.param(3000, marks=pytest.mark.sweep)])
 def test_handoff_loses_and_resurrects_no_write(histories):
     assert [seed for seed in range(histories) if not is_history_exact(seed)] == []
 

@@ -126,7 +126,7 @@ def is_history_exact(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("histories", [120, pytest.param(3000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("histories", [120, pytest.param(3000, marks=pytest.mark.sweep)])
 def test_archive_keeps_counters_exact(histories):
     assert [seed for seed in range(histories) if not is_history_exact(seed)] == []
 

@@ -16,6 +16,7 @@ pytestmark = [
     pytest.mark.needs("etcd", "kube-apiserver", "kube-controller-manager", "kubectl"),
     pytest.mark.needs("prometheus", "ip", "openssl"),
     pytest.mark.long,
+    pytest.mark.root,
     pytest.mark.timeout(1800),
 ]
 

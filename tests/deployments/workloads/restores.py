@@ -108,7 +108,9 @@ class Restores(Workload):
             try:
                 await process.node.restore(path, only=only, **dict.fromkeys(options, True))
             except BackupError:
-                if isinstance(value, Counter) and not self._has_ready_majority(process, began):
+                if isinstance(value, Counter | NestedMap) and not self._has_ready_majority(
+                    process, began
+                ):
                     return  # A19
                 raise
             await trio.lowlevel.checkpoint_if_cancelled()

@@ -91,7 +91,7 @@ class History:
 
 
 def seeds(count):
-    return [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, count))]
+    return [0, 1, *(pytest.param(seed, marks=pytest.mark.sweep) for seed in range(2, count))]
 
 
 def run_with_faults(seed):

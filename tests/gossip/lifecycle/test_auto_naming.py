@@ -66,7 +66,7 @@ def test_conflict_reported_by_another_member_is_resolved() -> None:
 
 # About one seed in twenty skips a number, which is harmless. These seeds do not.
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 3, 5, 7))]
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.sweep) for seed in (1, 3, 5, 7))]
 )
 @pytest.mark.parametrize("through", ["first", "each other", "another"])
 def test_eight_concurrent_members_get_distinct_names(through: str, seed: int) -> None:
@@ -129,7 +129,7 @@ def test_unreachable_owner_keeps_its_name() -> None:
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 3))]
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.sweep) for seed in range(1, 3))]
 )
 def test_later_of_two_ready_members_yields_when_a_partition_heals(seed: int) -> None:
     """Each side of the partition has a ready member with the same name."""

@@ -104,7 +104,7 @@ def test_consecutive_leaves_lose_no_data() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("members", "leaving"), [(14, 7), (12, 11)])
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.sweep)])
 def test_concurrent_leaves_cause_no_failures(members: int, leaving: int, seed: int) -> None:
     """Check that the announcement reaches members that stay, not only those also leaving."""
     net = VirtualNetwork(seed=seed)

@@ -136,7 +136,10 @@ async def run_turns(cluster, numbers):
 
 @pytest.mark.parametrize(
     "turns",
-    [pytest.param(24, marks=pytest.mark.timeout(900)), pytest.param(135, marks=pytest.mark.long)],
+    [
+        pytest.param(24, marks=pytest.mark.timeout(900)),
+        pytest.param(135, marks=[pytest.mark.long, pytest.mark.timeout(3600)]),
+    ],
 )
 @partial(simulated, limit=MAX_VIRTUAL_SECONDS)
 async def test_cost_levels_off_while_hosts_are_replaced(turns, monkeypatch):

@@ -13,9 +13,9 @@ import trio
 from coterie.sim.app import run
 from tests.node.simulated import ready
 
-LONG_SEEDS = [pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 7)]
+FURTHER_SEEDS = [pytest.param(seed, marks=pytest.mark.sweep) for seed in range(2, 7)]
 
-with_seeds = pytest.mark.parametrize("seed", [1, *LONG_SEEDS])
+with_seeds = pytest.mark.parametrize("seed", [1, *FURTHER_SEEDS])
 
 
 def scenario(function):

@@ -67,7 +67,7 @@ class Crawler:
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["trio", "asyncio", "blocking"])
 @pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 20))]
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.sweep) for seed in range(2, 20))]
 )
 def test_no_job_is_lost(backend, seed):
     crawler = Crawler(uses_batches=seed % 2)
