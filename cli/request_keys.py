@@ -32,9 +32,6 @@ def send_once(
     try:
         return send(headers=keyed)
     except AgentProblemError as error:
-        # An agent of 0.14.0 refuses a key for a sharded map, and for the largest writes.
-        if error.status == 400 and is_new:
-            return send(headers=headers)
         if error.status == 503:
             error.add_note(_repeat_hint(key))
         raise

@@ -19,8 +19,15 @@ class PullPlan:
     """The logged updates that a peer is missing, grouped by key.
 
     The plan has the keys that the peer was missing at the start. Later updates add dots to these
-    keys but no further keys, so that a busy writer does not occupy the peer forever. The plan can
-    be used once `advance` has returned False.
+    keys but no further keys, so that a busy writer does not occupy the peer forever.
+
+    A caller uses a plan in this order:
+
+    1. Call `advance` until it returns False. This fills `unsent`.
+    2. Call `skip` with the keys of each earlier response that is still on its way.
+    3. Until `unsent` is empty, call `update`, then `next_keys`, and then `mark_sent` with the keys
+       that were sent. Discard the plan if `next_keys` leaves it stale.
+    4. If the plan is not exhaustive, the peer must pull again for the remaining dots.
 
     Args:
         log: The key of each update, by replica and counter.
@@ -42,14 +49,14 @@ class PullPlan:
         self._missing_batches = missing_batches
         self._remaining_dots = max_dots
         self._scanned = peer_context.copy()
-        """The dots that the peer has, and the dots in the next two tables."""
+        """The dots that need no scan: the peer has them, or the next two tables list them."""
         self._first_dots: dict[bytes, Dot] = {}
         """The first scanned dot of each key. Most keys of an import have no other."""
         self._other_dots: dict[bytes, list[Dot]] = {}
         self._unscanned = list(context.beyond(peer_context))[::-1]
         """The initially missing dots that `advance` has yet to scan, last first."""
         self._delivered_batches = peer_context.copy()
-        """Contains every batch that the peer has, or will have once the sent keys arrive."""
+        """The batches that need not be sent again: the peer has them, or they are on their way."""
         self.is_exhaustive = True
         """Whether each key has all of its missing dots, as of the latest call of `update`."""
         self.is_stale = False

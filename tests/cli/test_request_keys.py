@@ -5,7 +5,6 @@ import re
 import pytest
 
 from coterie.agent import attach
-from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.applications import find_socket
 from tests.cli.running import run_failing, run_ok
 from tests.node.sharded_cluster import member
@@ -27,17 +26,3 @@ def test_failed_command_names_the_key_with_which_it_counts_once(capsys, node):
     assert run_ok(capsys, *command) == "100\n"
     for _ in range(2):
         assert run_ok(capsys, *command, "--idempotency-key", "ключ 1") == "150\n"
-
-
-def test_write_is_repeated_without_a_key_if_an_older_agent_refuses_it(capsys, node, monkeypatch):
-    request = Client.request
-
-    def refuse_keys(self, *path, headers=None, **options):
-        if "Idempotency-Key" in (headers or {}):
-            raise AgentProblemError(400, {"detail": "no keys"})
-        return request(self, *path, headers=headers, **options)
-
-    monkeypatch.setattr(Client, "request", refuse_keys)
-    run_ok(capsys, "sharded", "put", "m", "k", "1")
-    assert node.sharded("m").get("k") == 1
-    run_failing(capsys, 2, "sharded", "put", "m", "k", "2", "--idempotency-key", "mine")

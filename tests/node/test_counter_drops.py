@@ -35,6 +35,21 @@ async def test_restock_in_the_batch_of_a_drop_survives():
         assert [values(cluster, name) for name in "abcde"] == [{50}] * 5
 
 
+@simulated
+async def test_restock_in_a_batch_survives_the_earlier_drop_of_another_member():
+    async with SimulatedCluster(2) as cluster:
+        await share(cluster)
+        cluster["n0"].drop("stock")
+        await trio.sleep(1)
+        with cluster["n1"].batch():
+            # The commit keeps only the last of these writes, and renumbers the restock.
+            for number in range(10):
+                cluster["n1"].map("orders")["latest"] = number
+            cluster["n1"].bounded("stock").increment(50)
+        await trio.sleep(30)
+        assert values(cluster) == {50}
+
+
 @pytest.mark.parametrize("absence", ["cut off", "killed", "stopped keeper"])
 @simulated
 async def test_shared_counter_is_neither_dropped_nor_erased_while_a_member_is_absent(absence):

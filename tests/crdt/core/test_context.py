@@ -116,6 +116,11 @@ def test_context_has_a_repr_and_is_unhashable() -> None:
 vectors = st.dictionaries(st.sampled_from("abcd"), st.integers(1, 30))
 
 
+def beyond_baseline(context):
+    """Return the spans that a fragment lists in addition to the baseline of `context`."""
+    return context._possibly_new_to_baseline(context.baseline)
+
+
 def with_baseline(vector: dict[str, int], added: list[Span]) -> CausalContext:
     """Return a context with the dots `added` on top of the baseline `vector`."""
     common = CausalContext((replica, 1, seen) for replica, seen in vector.items())
@@ -141,7 +146,7 @@ def test_baseline_does_not_affect_set_operations(
         assert [*mine.beyond(theirs)] == [*plain_mine.beyond(plain_theirs)]
         assert mine.common(theirs) == plain_mine.common(plain_theirs)
         assert mine.ahead_of(theirs) == plain_mine.ahead_of(plain_theirs)
-        assert CausalContext(mine.beyond_baseline(), mine.baseline) == mine
+        assert CausalContext(beyond_baseline(mine), mine.baseline) == mine
         joined, plain_joined = mine.copy(), plain_mine.copy()
         assert joined.merge(theirs) is plain_joined.merge(plain_theirs)
         joined.check()
@@ -167,6 +172,6 @@ def test_context_rebases_only_onto_a_covered_baseline(
     own = context.as_baseline()
     assert context.use_baseline(own)
     assert [*context.spans()] == before
-    assert all(low > 1 for _, low, _ in context.beyond_baseline()), (
+    assert all(low > 1 for _, low, _ in beyond_baseline(context)), (
         "only dots after a gap may remain"
     )

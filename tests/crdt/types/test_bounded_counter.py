@@ -79,7 +79,7 @@ def test_insufficient_rights_raise_and_change_nothing(n: int) -> None:
     before = a.to_bytes()
     with pytest.raises(InsufficientRights, match="rights to 2"):
         a.decrement(n)
-    with pytest.raises(CrdtError, match="transfer"):
+    with pytest.raises(CrdtError, match="transfer" if n <= 102 else "whole stock is only 102"):
         a.transfer(n, "b")
     assert a.to_bytes() == before
     assert (a.value, a.rights) == (102, 2)

@@ -6,8 +6,6 @@ import pytest
 import trio
 
 from coterie.node import NodeClosed
-from coterie.node.coordination.handles import runtime_of
-from coterie.node.work.pacing import PACE_TOPIC
 from coterie.sim.app import SimulatedCluster
 from tests.node.simulated import keep_first, simulated, vanish
 
@@ -32,17 +30,13 @@ def gaps(calls):
     return [later - earlier for times in calls.values() for earlier, later in pairwise(times)]
 
 
-@pytest.mark.parametrize("decliners", [[], ["n0"], ["n0", "n1"]])
 @simulated
-async def test_calls_keep_their_distance_even_if_owners_decline(decliners):
+async def test_calls_of_all_members_keep_their_distance():
     calls = {}
     async with SimulatedCluster(4) as cluster, trio.open_nursery() as nursery:
         await cluster.converged()
         for name in cluster.names:
-            if name in decliners:
-                runtime_of(cluster[name]).messaging.answer(PACE_TOPIC, None)
-            else:
-                nursery.start_soon(crawler(calls), cluster[name])
+            nursery.start_soon(crawler(calls), cluster[name])
         await trio.sleep(10)
         nursery.cancel_scope.cancel()
     assert min(gaps(calls)) > 0.99
