@@ -86,3 +86,8 @@ def _after_fork_in_child() -> None:
 os.register_at_fork(
     before=_before_fork, after_in_parent=_restore_mask, after_in_child=_after_fork_in_child
 )
+
+
+def is_signal_blocked(number: int) -> bool:
+    """Return whether the calling thread blocks the signal `number`."""
+    return number in signal.pthread_sigmask(signal.SIG_BLOCK, ())

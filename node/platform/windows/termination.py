@@ -13,3 +13,8 @@ def intercept_default_termination(callback: Callable[[FrameType | None], object]
 
 def terminate() -> NoReturn:
     os._exit(128 + signal.SIGTERM)
+
+
+def is_signal_blocked(number: int) -> bool:
+    """Return False, because Windows has no signal masks."""
+    return False
