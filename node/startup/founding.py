@@ -39,6 +39,8 @@ class FoundingRight:
         has_disk = config.data_dir is not None or options.needs_remote_disk
         self._is_unconditional = has_disk or options.inherits_founding_right
         self._port = local_address.port
+        # `bind` may name an interface, whose addresses can vanish while the node runs.
+        self._has_fixed_port = bool(config.bind_address.port)
         advertised = (with_default_port(at, local_address) for at in config.advertise_addresses)
         bound = (Address(at.host, local_address.port) for at in config.bind_addresses)
         self._addresses = {local_address, *advertised, *bound}
@@ -77,6 +79,6 @@ class FoundingRight:
         address = self._peer.address
         if self._is_any_port_own:
             return f"add its own address {address.host} to `join`"
-        if self._config.bind_address.port:
+        if self._has_fixed_port:
             return f"add its own address {address} to `join`"
         return "give it a fixed port in `bind`, and add its own address to `join`"
