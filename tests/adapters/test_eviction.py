@@ -157,7 +157,7 @@ def test_first_write_after_a_restart_evicts_the_oldest_values(start, tmp_path, s
     fill(CoterieCache("pages", sharded=sharded, threshold=500), 40)
     before = statistics(node)
     node.close()
-    node = start(data_dir=tmp_path, memory_limit=LIMIT + 30_000)
+    node = start(data_dir=tmp_path, memory_limit=LIMIT + 80_000)
     assert statistics(node) == before
     log_in(20)
     cache = CoterieCache("pages", sharded=sharded)

@@ -748,6 +748,7 @@ async def test_catalog_read_waits_for_initial_sync(monkeypatch):
         assert (reply.status, b"No cluster leader" in reply.body) == (500, True)
         await agent.put("agent/service/register", WEB)
         monkeypatch.setattr(application, "READY_TIMEOUT_SECONDS", 60.0)
-        async with Node(Config(name="b", bind="127.0.0.1:0", join=[str(agent.node.address)])) as b:
+        seeds = [str(agent.node.address)]
+        async with Node(Config(name="b", bind="127.0.0.1:0", join=seeds, bootstrap=True)) as b:
             b.services.register("db")
             assert await agent.get("catalog/services") == {"db": [], "web": ["x", "y"]}

@@ -185,7 +185,7 @@ async def test_minority_of_members_that_never_joined_is_shown(chromium, console_
 
 
 def test_dashboard_shows_shard_health(chromium, console_errors):
-    with lossy_cluster("web-1", "web-2") as (survivor, victim):
+    with lossy_cluster("web-1", "web-2", has_disks=True) as (survivor, victim):
         tab = chromium.open(survivor.http)
         tab.wait_for_text("Both members are alive", "h1")
         assert tab.text(".shards") == ""

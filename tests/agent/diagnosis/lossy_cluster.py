@@ -12,8 +12,8 @@ from tests.waiting import until
 def lossy_cluster(*names, has_disks=False):
     """Yield agents, by default without disks, that store one replica of each shard.
 
-    The first three are started. With fewer, the survivor of a kill would be a minority, and would
-    wait for the shards instead of rebuilding them.
+    The first three are started. The survivors of a kill are then a majority, and rebuild the
+    shards instead of waiting for them.
     """
     spawn_agent = demo_cluster.spawn_agent
 

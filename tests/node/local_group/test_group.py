@@ -212,11 +212,13 @@ async def test_agent_joins_by_application_name(agent_packages, application):
             await eventually(lambda: trio_nodes.states(node) == ["alive", "left"])
 
 
-async def test_data_loss_warning_is_suppressed_for_the_last_process_of_a_group(application, caplog):
+async def test_data_loss_warning_is_suppressed_for_the_last_process_of_a_group(
+    application, caplog, port
+):
     async with Node(Config.local(application)) as first:
         first.counter("writes").increment()
     assert not caplog.records, "the last process of an application must exit quietly"
-    async with Node(trio_nodes.config("alone")) as node:
+    async with Node(trio_nodes.config("alone", bind=f"127.0.0.1:{port}")) as node:
         node.counter("writes").increment()
     assert "has no data directory, so its data is lost" in caplog.text
 
