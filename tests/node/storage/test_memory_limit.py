@@ -30,8 +30,10 @@ def fill(write):
         lambda number: f"{number:010}" * 2000,
         lambda number: f"{number} привет" * 500,
         lambda number: {"text": f"{number:010}" * 500 + "🙂"},
+        lambda number: {f"{number} {key} 🙂" + "x" * 400: 1 for key in range(10)},
+        lambda number: [{"text": f"{number} {line}" + "x" * 270} for line in range(20)],
     ],
-    ids=["small", "large", "Cyrillic", "emoji"],
+    ids=["small", "large", "Cyrillic", "emoji", "long keys", "many dicts"],
 )
 def test_full_node_has_grown_by_about_its_limit(value):
     with BlockingNode(config("a", memory_limit=LIMIT)) as node:
