@@ -6,6 +6,7 @@ complete again. A record is valid for one commit, because a green run must descr
 """
 
 import subprocess
+from zlib import crc32
 
 import pytest
 
@@ -46,7 +47,9 @@ class Record:
     def __init__(self, config):
         git = ["git", "rev-parse", "--short", "HEAD"]
         commit = subprocess.run(git, cwd=config.rootpath, capture_output=True, check=False).stdout
-        name = f"{config.option.resume}-{commit.decode().strip()}"
+        # A run that `-k` has narrowed must not finish the record of the whole run.
+        keyword = crc32(config.option.keyword.encode())
+        name = f"{config.option.resume}-{commit.decode().strip()}-{keyword:x}"
         self._path = config.rootpath / "build" / "passed" / name
         self._path.parent.mkdir(parents=True, exist_ok=True)
         self._unfinished = set()

@@ -145,13 +145,12 @@ class AgentFinder:
     def connect(self, patience: Patience) -> Channel:
         """Return a new connection to an agent that has started. Start the agent if necessary."""
         ticks = patience.ticks
-        for _ in polls(START_TIMEOUT_SECONDS):
-            if monotonic() > patience.deadline:
-                break
+        for _ in polls(START_TIMEOUT_SECONDS, deadline=patience.deadline):
             if channel := self.find(ticks):
-                # An agent that exits instead of responding may have a successor.
                 if self._is_accepted(channel, ticks, patience.deadline):
                     return channel
+                # An agent that exits instead of responding may have a successor.
+                ticks = patience.ticks
             elif self.is_service_down():
                 self._wait_for_service(patience)
             else:
@@ -170,7 +169,8 @@ class AgentFinder:
             StartError: The agent of another directory has not made way in time.
         """
         data_dir = self._launch.data_dir
-        for _ in polls(MAKE_WAY_SECONDS, interval=TICK_SECONDS / 4):
+        other_dir = None
+        for _ in polls(deadline=monotonic() + MAKE_WAY_SECONDS, interval=TICK_SECONDS / 4):
             if channel := self.own_agent():
                 return channel
             check_data_dir(self._application, data_dir)
@@ -210,7 +210,7 @@ class AgentFinder:
             f"it is not running, and has up to {SERVICE_WAIT_SECONDS:g} s to return",
             extra=log_event("host_agent.waiting", "reason"),
         )
-        for _ in polls(math.inf):
+        for _ in polls():
             if not self.is_service_down() or self.own_agent():
                 return
 
@@ -286,14 +286,22 @@ class AgentFinder:
             raise
 
 
-def polls(seconds: float, interval: float = RETRY_INTERVAL_SECONDS) -> Iterator[None]:
-    """Yield at once and then after each `interval`, until the pauses add up to `seconds`.
+def polls(
+    seconds: float = math.inf,
+    *,
+    deadline: float = math.inf,
+    interval: float = RETRY_INTERVAL_SECONDS,
+) -> Iterator[None]:
+    """Yield at once, and then after each `interval`, until one of the two limits is reached.
 
-    A deadline would also count the time for which this process was frozen or busy.
+    Args:
+        seconds: Limits the sum of the pauses. Use it to decide that the agent is stuck, because it
+            excludes the time for which this process was frozen or busy.
+        deadline: Limits the time by the clock. Use it if the caller itself is short of time.
     """
     paused = 0.0
     yield
-    while paused < seconds:
+    while paused < seconds and monotonic() < deadline:
         time.sleep(interval)
         paused += interval
         yield

@@ -67,7 +67,7 @@ def garble(peer: Peer, random: Random, frames: int) -> None:
     send = partial(type(outbox).send, outbox)
     remaining = frames
 
-    def send_with_variant(to: Destination, *valid_frames: bytes, **options: Any) -> bytes:
+    def send_with_variant(to: Destination, *valid_frames: bytes, **options: Any) -> bytes | None:
         nonlocal remaining
         if remaining and valid_frames and len(valid_frames[-1]) < outbox.max_fragment_bytes:
             remaining -= 1
