@@ -5,8 +5,6 @@ would not be enough: the seed usually lacks `bind` too. The new agent would then
 and found a second cluster.
 """
 
-import trio
-
 from coterie.gossip import Address
 from coterie.node.configuration.config import Config
 from coterie.node.errors import ConfigError
@@ -16,7 +14,7 @@ from coterie.node.network.seeds import JOIN_TIMEOUT_SECONDS, Resolver
 from coterie.node.network.udp import is_local, is_loopback
 
 
-def require_reachable_seed(config: Config) -> None:
+async def require_reachable_seed(config: Config) -> None:
     """Raise `ConfigError` if `config` binds loopback, and joins only other hosts.
 
     A name that does not resolve now counts for neither side.
@@ -24,7 +22,7 @@ def require_reachable_seed(config: Config) -> None:
     bound = config.bind_address
     if not is_loopback(bound.host):
         return
-    seeds = trio.run(_resolve, config)
+    seeds = await _resolve(config)
     remote = [seed for seed in seeds if not is_local(seed.host)]
     # Hosts often share one list, in which each finds its own address with the agent's own port.
     may_join_locally = bound in seeds or any(

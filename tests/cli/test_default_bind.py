@@ -1,12 +1,14 @@
 """An agent without `bind` does not start if it could reach none of its join addresses."""
 
 import re
+import subprocess
+import sys
 
 import pytest
 
 from coterie.cli import default_bind
 from tests.cli.running import run_failing, run_ok
-from tests.namespaces import networks, run_in_namespace
+from tests.namespaces import UNSHARE, networks, run_in_namespace
 
 OWN = "10.0.0.5"
 CHECK = "config", "check", "--data-dir", ":memory:"
@@ -26,10 +28,23 @@ def own_addresses(monkeypatch):
         f"--join {OWN} 127.0.1.1 10.0.0.1",
     ],
 )
-@pytest.mark.parametrize("command", [("agent", "--data-dir", ":memory:"), CHECK])
-def test_agent_that_joins_only_other_hosts_is_refused(capsys, command, flags):
-    message = run_failing(capsys, 2, *command, *flags.split())
+def test_settings_that_join_only_other_hosts_are_refused(capsys, flags):
+    message = run_failing(capsys, 2, *CHECK, *flags.split())
     assert "--bind 0.0.0.0:7847 to the agent at 10.0.0.1" in message
+
+
+@networks
+@pytest.mark.needs_packages("starlette")
+@pytest.mark.parametrize("storage", ["--dev", "--data-dir=data"])
+def test_agent_that_joins_only_other_hosts_does_not_start(tmp_path, storage):
+    agent = "agent", storage, "--http", f"unix:{tmp_path}/http", "--join", "10.0.0.1"
+    command = [*UNSHARE, sys.executable, "-m", "coterie", *agent]
+    result = subprocess.run(
+        command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
+    )
+    assert result.returncode == 2
+    assert "--bind 0.0.0.0:7847 to the agent at 10.0.0.1" in result.stderr
+    assert not (tmp_path / "data").exists()
 
 
 def test_seed_file_with_an_ipv6_address_is_refused(capsys, tmp_path):
@@ -42,8 +57,8 @@ def test_seed_file_with_an_ipv6_address_is_refused(capsys, tmp_path):
 @pytest.mark.parametrize(
     "join", [["localhost"], [OWN], ["127.0.0.1:7857", "10.0.0.1"], ["unknown..invalid"]]
 )
-def test_agent_that_may_join_its_own_host_is_accepted(join):
-    default_bind.require_reachable_seed(default_bind.Config(join=join))
+async def test_agent_that_may_join_its_own_host_is_accepted(join):
+    await default_bind.require_reachable_seed(default_bind.Config(join=join))
 
 
 def test_explicit_loopback_address_is_accepted(capsys, monkeypatch):
