@@ -67,6 +67,7 @@ SETUP = {
         "for host in 5 6 7; do ip address add 10.0.0.$host dev lo; done",
         f"echo {shlex.quote(SETTINGS)} > agent.toml",
         "mkdir -p /var/log/coterie",
+        SECRET,
     ],
     "coterie owner nightly": [AGENT, script("nightly.sh")],
     "coterie lead nightly": [AGENT, script("report.sh")],

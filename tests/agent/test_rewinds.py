@@ -79,7 +79,7 @@ async def test_grpc_write_with_acks_fails(agent):
         change = v1.Change(name="a", counter={"increment": 1})
         with (
             grpc.insecure_channel(agent.http) as channel,
-            fails(grpc.StatusCode.UNAVAILABLE, CAUSE),
+            fails(grpc.StatusCode.DEADLINE_EXCEEDED, CAUSE),
         ):
             Agent(channel).data.Write(v1.WriteRequest(changes=[change], acks="1"), timeout=SECONDS)
 

@@ -55,9 +55,11 @@ def test_waiting_task_lives_until_it_is_cancelled_or_the_node_leaves(subscribe):
             gc.collect()
             task().cancel()
             await asyncio.wait([task()])
-            await asyncio.sleep(0)
-            gc.collect()
-            assert reader() is None
+            # The node's thread may still be in the call that has created the reader.
+            async with asyncio.timeout(30):
+                while reader() is not None:
+                    await asyncio.sleep(0)
+                    gc.collect()
 
             task, reader = await start_follower(node, subscribe)
             gc.collect()
