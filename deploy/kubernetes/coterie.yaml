@@ -58,7 +58,7 @@ spec:
             matchLabels: { app.kubernetes.io/name: coterie }
       containers:
         - name: agent
-          image: coterie:0.15.0
+          image: coterie:0.16.0
           env:
             - name: COTERIE_ADVERTISE
               valueFrom: { fieldRef: { fieldPath: status.podIP } }

@@ -11,4 +11,4 @@ patches:
 configurations:
   - agents/name-references.yaml
 images:
-  - { name: coterie, newName: coterie, newTag: 0.15.0 }
+  - { name: coterie, newName: coterie, newTag: 0.16.0 }

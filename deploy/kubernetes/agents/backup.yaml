@@ -37,7 +37,7 @@ spec:
             seccompProfile: { type: RuntimeDefault }
           containers:
             - name: backup
-              image: coterie:0.15.0
+              image: coterie:0.16.0
               # Because of -e, old backups are deleted only after a new backup has succeeded.
               command:
                 - sh

@@ -18,7 +18,7 @@ spec:
     seccompProfile: { type: RuntimeDefault }
   containers:
     - name: restore
-      image: coterie:0.15.0
+      image: coterie:0.16.0
       command: [sleep, 4h]
       env:
         - { name: COTERIE_AGENT, value: "coterie-api:7848" }
