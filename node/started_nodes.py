@@ -1,6 +1,6 @@
 """Lists the threaded nodes of this process, and finds those that are in the way of a new node.
 
-Unlike `process.py`, this module registers no exit or fork handler, so a trio program can import it.
+A trio `Node` uses this module too. Unlike `threaded/process.py`, it registers no exit handler.
 """
 
 from collections.abc import Iterator
