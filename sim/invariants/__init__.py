@@ -94,7 +94,7 @@ class Checkers:
         self.broadcasts = BroadcastsChecker(hosts, self.report, self.records.processes)
         self.queries = QueriesChecker(self.report, self.records.processes)
         self.coordination = CoordinationChecker(hosts, self.report)
-        self.limits = LimitsChecker(self.report)
+        self.limits = LimitsChecker(hosts, self.report)
         self.services = ServicesChecker(hosts, self.report)
         self.sharding = ShardingChecker(hosts, self.exemptions, self.report)
         self.erasures = ErasureChecker(self.exemptions, self.report)
@@ -111,6 +111,7 @@ class Checkers:
         self.oracle.on_start(host, is_copy=is_copy)
         if is_copy:
             self.services.on_directories_moved(host.disk.identity)
+            self.limits.on_start_from_copy(host)
         self.data.on_start(host, peer, now)
         self.coordination.on_start(host, peer)
         self.sharding.on_start(peer)

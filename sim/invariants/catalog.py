@@ -175,6 +175,7 @@ class Exemption(StrEnum):
     ELECTION_LOST = "no remaining member has the writes of a successor's election", "COORD-8"
     REGISTRATION_MOVED = "the registration was copied or moved", "COORD-12"
     COUNTS_UNPUBLISHED = "a member had more limiter keys than slots", "COORD-16"
+    QUOTA_FORGOTTEN = "all members started from copies during a window", "COORD-27"
     # Sharded maps.
     HANDOFF_IN_PARTITION = "a member handed off its replicas in a partition", "SHARD-3"
     SHARD_PUT_BEYOND_HORIZON = "a sharded put arrived beyond the horizon", "SHARD-6"

@@ -298,11 +298,22 @@ class AdmittedHits(NamedTuple):
 class LimitsChecker:
     """Checks the number of hits admitted by each rate limit."""
 
-    def __init__(self, report: Report) -> None:
+    def __init__(self, hosts: Sequence[Host], report: Report) -> None:
+        self._hosts = hosts
         self._report = report
         # The keys are a limit and the number of a window.
         self._exact_hits: Counter[tuple[Limit, int]] = Counter()
         self._approximate_hits: dict[tuple[Limit, int], list[AdmittedHits]] = {}
+        self._rolled_back: dict[tuple[Limit, int], set[str]] = {}
+        """The hosts that have started from a copy since the first exact hit that still counts."""
+
+    def on_start_from_copy(self, host: Host) -> None:
+        """Count the hits of a window anew once every host has been rolled back during it."""
+        for window in list(self._exact_hits):
+            names = self._rolled_back.setdefault(window, set())
+            names.add(host.name)
+            if self._report.exempt(Exemption.QUOTA_FORGOTTEN, when=len(names) == len(self._hosts)):
+                del self._exact_hits[window], self._rolled_back[window]
 
     def on_exact_hits(self, host: Host, peer: Peer, limit: Limit, hits: int, now: int) -> None:
         """Check the `hits` admitted by an exact limit."""
