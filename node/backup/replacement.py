@@ -27,7 +27,8 @@ def require_replaceable(old_path: str, new_path: str) -> None:
     A file that is missing, unreadable or no backup may be replaced.
     """
     try:
-        old_entries, new_entries = _count_entries(old_path), _count_entries(new_path)
+        old_entries = _count_entries(old_path)
+        new_entries = _count_entries(new_path)
         if old_entries <= 2 * new_entries or _read_writes(old_path).common(_read_writes(new_path)):
             return
     except OSError, BackupError, CrdtError, struct.error:

@@ -108,9 +108,8 @@ class Restores(Workload):
             try:
                 await process.node.restore(path, only=only, **dict.fromkeys(options, True))
             except BackupError:
-                if isinstance(value, Counter | NestedMap) and not self._has_ready_majority(
-                    process, began
-                ):
+                has_counter = isinstance(value, Counter | NestedMap)
+                if has_counter and not self._has_ready_majority(began):
                     return  # A19
                 raise
             await trio.lowlevel.checkpoint_if_cancelled()
@@ -129,15 +128,11 @@ class Restores(Workload):
                     self._fail(f"after a restore of {only} with {options}, {table} has {found}")
         self._restored[value] = self._ledger.record_own_updates(process, "restore")
 
-    def _has_ready_majority(self, process: Process, since: float) -> bool:
+    def _has_ready_majority(self, since: float) -> bool:
         timeline = self._timeline
         if timeline.has_split_since(since - DISCOVERY_SECONDS):
             return False
-        # With `expected`, the members that have left count too.
-        expected = process.node.config.expected or 0
-        expected = expected if isinstance(expected, int) else len(expected)
-        members = max(expected, len(timeline.members_since(since)))
-        return 2 * len(timeline.ready_since(since)) > members
+        return 2 * len(timeline.ready_since(since)) > len(timeline.members_since(since))
 
     def _draw_options(self) -> list[list[str]]:
         """Return the options of a series of restores, which together undo all damage."""
