@@ -1,5 +1,7 @@
 """A drop, an erasure or a restore of a counter is whole, or is refused before anything changes."""
 
+from contextlib import nullcontext
+
 import pytest
 import trio
 
@@ -48,6 +50,36 @@ async def test_restock_in_a_batch_survives_the_earlier_drop_of_another_member():
             cluster["n1"].bounded("stock").increment(50)
         await trio.sleep(30)
         assert values(cluster) == {50}
+
+
+@pytest.mark.parametrize("action", ["nothing", "increment", "batch"])
+@simulated
+async def test_member_that_left_during_a_drop_does_not_repeat_it(action):
+    async with SimulatedCluster(4) as cluster:
+        await share(cluster)
+        cluster["n0"].drop("stock")
+        await trio.sleep(0.05)
+        await cluster.leave("n3")
+        await trio.sleep(60)
+        assert not Deadlines(internal_api.peer(cluster["n0"]).store).cutoffs("stock")
+        cluster["n1"].bounded("stock").increment(50)
+        cluster["n1"].bounded("stock").decrement(8)
+
+        cluster.partition({"n3"})
+        returning = await cluster.restart("n3")
+        deadlines = Deadlines(internal_api.peer(returning).store)
+        assert deadlines.may_have_stale_drop("stock")
+        added = 0 if action == "nothing" else 100
+        for _ in range(added):
+            with returning.batch() if action == "batch" else nullcontext():
+                returning.bounded("stock").increment()
+        await trio.sleep(120)
+        assert len(deadlines.leaves("stock")[1]) <= 3
+        cluster.heal()
+        await cluster.converged(120)
+        await trio.sleep(60)
+        assert values(cluster) == {42 + added}
+        assert not deadlines.cutoffs("stock")
 
 
 @pytest.mark.parametrize("absence", ["cut off", "killed", "stopped keeper"])
