@@ -110,6 +110,10 @@ A19. After a fault or a stop, the drop of a shared counter may be refused, and t
     the members have had `DISCOVERY_SECONDS` to find each other after a split.
 A20. A process that has not had its cluster's data only puts entries. That happens only after a
     fault, or in a large setup.
+A21. In a large setup with slow links, a download or a handoff of shards saturates a link. A `sync`
+    for all members may then time out while a member starts, and a reader behind that link may lag
+    while a member leaves. A leave that ends after `MAX_HANDOFF_SECONDS` need not have restored the
+    second replica.
 
 Real processes cannot be inspected at one instant, so the soak omits `promises.py`, `garbage.py`,
 pauses, and the operations that need the thresholds of `thresholds.py`.

@@ -270,6 +270,9 @@ class Clients:
         except SyncTimeout as error:
             expected = {each.name for each in timeline.members_since(began)} | timeline.lost_names
             needed = {"all": 1, "majority": self._majority_of(len(expected))}.get(acks, acks)
+            if acks == "all" and self._setup.can_saturate_links:
+                # The call also waits for the starting members (A21).
+                needed = len(timeline.fleet.running)
             timeline.on_failed_call(process, began, error, needed)
             return
         await trio.lowlevel.checkpoint_if_cancelled()

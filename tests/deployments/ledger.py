@@ -112,7 +112,13 @@ class Ledger:
             self._has_slow_link(each) and each.ready_at > until
             for each in timeline.members_since(until)
         )  # A2
-        if not process.is_ready or is_behind_download or timeline.is_stranded(process, until):
+        is_behind_handoff = (
+            self._has_slow_link(process)
+            and timeline.setup.uses_shards
+            and any(each.is_leaving for each in timeline.members_since(until))
+        )  # A21
+        is_behind = is_behind_download or is_behind_handoff
+        if not process.is_ready or is_behind or timeline.is_stranded(process, until):
             until = -math.inf
         return lambda write: self._lag_starts_at(write) <= until or write.is_in(context)
 

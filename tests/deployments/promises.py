@@ -159,6 +159,8 @@ class Promises:
             copies = 1
             if setup.is_durable:
                 members = self._fleet.processes
+        elif setup.can_saturate_links and _has_any_leave_timed_out(self._fleet.processes):
+            copies = 1  # A21
         sites = {
             "members": lambda process: process.name,
             "hosts": lambda process: process.host,
@@ -268,3 +270,11 @@ def _holders(processes: list[Process], name: str, key: str, writes: list[Write])
         for *_, payload in _shard_entry(process, name, key)[:1]
         if (None if payload is DELETED else unpack(encoded_value(payload))) in values
     ]
+
+
+def _has_any_leave_timed_out(processes: list[Process]) -> bool:
+    """Return whether a leave has just ended at the time limit of its handoff."""
+    now = current_time()
+    return any(
+        each.exited_at >= now and now - each.stopped_at >= MAX_HANDOFF_SECONDS for each in processes
+    )

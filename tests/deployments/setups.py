@@ -114,6 +114,11 @@ class Setup:
         return f"zone{host % 2}" if self.has_zones else f"host{host}"
 
     @property
+    def can_saturate_links(self) -> bool:
+        """Whether a download or a handoff can occupy a link for longer than a call waits (A21)."""
+        return self.is_large and self.handicap == "slow link"
+
+    @property
     def is_durable(self) -> bool:
         """Whether every process restarts from its data directory."""
         return self.has_disks and self.has_fixed_names and self.handicap != "no disk"
