@@ -30,6 +30,9 @@ JOBS_PER_PUT = 1000
 POLL_SECONDS = 0.05
 TIMEOUT_SECONDS = 600
 
+AFTERMATH_SECONDS = 1.5
+"""The time after the last job that still counts, because the members then collect the removals."""
+
 
 class Load(NamedTuple):
     jobs: int
@@ -121,6 +124,7 @@ def run_fleet(
             if time.monotonic() > deadline:
                 raise TimeoutError(f"{remaining()} jobs are not done")
             time.sleep(POLL_SECONDS)
+        time.sleep(AFTERMATH_SECONDS)
         return load.jobs / (time.process_time() + sum(map(cpu_seconds, pids)) - before)
 
 

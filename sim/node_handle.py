@@ -36,7 +36,7 @@ from coterie.sim.environment.disk import Health, Snapshot, check_record_count
 from coterie.sim.environment.event_queue import SECOND, check_seconds, nanoseconds
 from coterie.sim.environment.host import DEFAULT_INBOX_CAPACITY, Host
 from coterie.sim.environment.trace import Kind
-from coterie.sim.environment.workers import PlanWorker
+from coterie.sim.environment.workers import Outcome, PlanWorker
 from coterie.sim.errors import SimError
 from coterie.sim.invariants.coordination import HITS_PER_WINDOW, rate_limit_key
 from coterie.sim.sharded_client import ShardedClient
@@ -306,9 +306,14 @@ class Handle(NamedValues):
         self._perform_effects(peer)
         return is_taken
 
-    def _finish_job(self, name: str) -> bool:
-        """Finish the oldest job that this process has taken, and return whether there was one."""
-        return self._worker(self._unpaused_peer(), name).finish(self._clock)
+    def _finish_job(self, name: str, outcome: Outcome) -> bool:
+        """End the oldest job that this process has taken, and return whether there was one."""
+        return self._worker(self._unpaused_peer(), name).finish(outcome, self._clock)
+
+    def _finish_job_batch(self, name: str) -> None:
+        peer = self._unpaused_peer()
+        self._worker(peer, name).finish_batch(self._clock)
+        self._perform_effects(peer)
 
     def _worker(self, peer: Peer, name: str) -> PlanWorker:
         workers = self._host.workers

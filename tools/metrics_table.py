@@ -34,7 +34,7 @@ async def read_rows(data_dir: str) -> list[str]:
         await node.sync(acks=1, timeout=30)
         # A metric without samples does not show its labels, so take them from the calls.
         with patch.object(metrics, "coterie_metric", wraps=metrics.coterie_metric) as spy:
-            kinds = {metric.name: metric.kind for metric in metrics.metrics(node, {}, expiry=0)}
+            kinds = {metric.name: metric.kind for metric in metrics.metrics(node, {}, {}, expiry=0)}
     rows = []
     for name, _values, *labels in (call.args for call in spy.call_args_list):
         selector = f"{name}{{{', '.join(labels)}}}" if labels else name

@@ -16,6 +16,7 @@ CHECKED_EVENTS = (
     "data.behind",
     "data.lost",
     "data.partial",
+    "job.failed",
     "join.undelivered",
     "network.small_mtu",
     "secret.outdated",

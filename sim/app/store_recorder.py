@@ -18,6 +18,7 @@ from coterie.crdt.core.paths import walk
 from coterie.crdt.core.schema import TYPES
 from coterie.crdt.core.values import DELETED, REMOVED, value_of
 from coterie.crdt.store.formats import INTERNAL_KEY_PREFIX
+from coterie.gossip.work.failure_records import parse_record
 from coterie.sim.app.history import History, Process
 from coterie.sim.app.places import part_total, place_of, read_place, ttl_of
 from coterie.sim.app.retention import shorten
@@ -127,6 +128,9 @@ class StoreRecorder:
         stamp, payload = _find_write(store.writes_of(key), dot)
         if stamp and any(old[STAMP] == stamp for old in self._replaced.get(key, ())):
             # The node has only corrected an expiry time.
+            return None
+        if payload is not REMOVED and parse_record(payload) is not None:
+            # No reader sees the record of a job's failure. The job's value follows it.
             return None
         remaining = store.entries.get(key, ())
         if payload is REMOVED and remaining and remaining[0] in self._replaced.get(key, ()):

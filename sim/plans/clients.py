@@ -8,6 +8,7 @@ flag, set element or map key. Most steps name the cell that they change, but the
 * `visit` puts a session with a TTL.
 * `clear`, `drop`, `erase` and a `delete` in a nested map remove many cells.
 * `done` removes the job that the worker has taken, unless the job was put again.
+* `fail` may move that job to the failed jobs, and `retry` moves a failed job back.
 * `undelete` rewrites deleted entries from a backup, which shows only in the values after the step.
 """
 
@@ -16,6 +17,7 @@ from contextlib import suppress
 from typing import Any
 
 from coterie.crdt import CrdtError
+from coterie.gossip.work.failure_records import FAILED_SUFFIX
 from coterie.sim.environment.event_queue import nanoseconds
 from coterie.sim.invariants.batches import ACCOUNT_PREFIX, LEDGER
 from coterie.sim.invariants.histories import ABSENT, Effect
@@ -84,7 +86,7 @@ class Client:
         cells = self._oracle.histories
         if action_name == "undelete":
             yield from cells
-        elif action_name == "done":
+        elif action_name in ("done", "fail", "postpone"):
             yield from (cell for cell in cells if cell.place == ValuePath("map", arguments["name"]))
         elif action_name == "clear":
             target = write_target(action_name, arguments)
@@ -110,8 +112,8 @@ class Client:
             yield from self._undeletions()
         elif action_name == "trade":
             yield from self._trades()
-        elif action_name == "done":
-            yield from (change for change in self._removals() if self._read(change.cell) is ABSENT)
+        elif action_name in ("done", "fail", "postpone", "retry"):
+            yield from self._job_changes()
         elif action_name == "visit":
             cell = Cell(ValuePath("map", SESSIONS), arguments["visitor"])
             ttl = nanoseconds(arguments["seconds"], "seconds")
@@ -130,6 +132,18 @@ class Client:
             yield from self._removals()
         else:
             yield from _simple_changes(action_name, write_target(action_name, arguments), arguments)
+
+    def _job_changes(self) -> Iterator[Change]:
+        name = self._step.arguments["name"]
+        failed = ValuePath("map", name + FAILED_SUFFIX)
+        if self._step.do == "retry":
+            job = Cell(ValuePath("map", name), self._step.arguments["key"])
+            yield Change(job, Effect.WRITE, self._read(job))
+            yield Change(Cell(failed, job.key), Effect.WRITE, ABSENT)
+            return
+        yield from (change for change in self._removals() if self._read(change.cell) is ABSENT)
+        for key, value in self._host.workers[name].set_aside.items():
+            yield Change(Cell(failed, key), Effect.WRITE, value)
 
     def _trades(self) -> Iterator[Change]:
         in_use = self._names_before

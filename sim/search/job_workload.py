@@ -21,13 +21,17 @@ def job_steps(random: Random, names: Sequence[str], seconds: float) -> list[Step
     while (at := round(at + random.expovariate(rate), 3)) < seconds:
         entry = {"key": f"job {random.randrange(12)}"}
         is_batch = random.random() < 0.4
+        in_batch = {"batch": is_batch, "regret": is_batch and random.random() < 0.3}
         calls: list[tuple[str, dict[str, Any]]] = [
             ("put", entry | {"value": random.randrange(100)}),
             ("delete", entry),
             ("take", {}),
-            ("done", {"batch": is_batch, "regret": is_batch and random.random() < 0.3}),
+            ("done", in_batch),
+            ("postpone", in_batch),
+            ("fail", in_batch | {"final": random.random() < 0.6}),
+            ("retry", entry),
         ]
-        action_name, arguments = random.choices(calls, weights=[3, 0.3, 5, 4])[0]
+        action_name, arguments = random.choices(calls, weights=[3, 0.3, 6, 2.5, 0.7, 2, 1.5])[0]
         steps.append(
             Step(at, action_name, {"node": random.choice(names), "name": QUEUE, **arguments})
         )

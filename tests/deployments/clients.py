@@ -20,6 +20,7 @@ from tests.deployments.workloads.caches import Caches
 from tests.deployments.workloads.deadlines import Leases, Quotas
 from tests.deployments.workloads.erasures import Erasures
 from tests.deployments.workloads.increments import Increments
+from tests.deployments.workloads.jobs import Jobs
 from tests.deployments.workloads.limits import ExactLimits
 from tests.deployments.workloads.maps import Maps
 from tests.deployments.workloads.restores import Restores
@@ -72,6 +73,8 @@ class Clients:
             self._requests.append(self.leases.write_after_deadline)
         self.limits = ExactLimits(*shared)
         self._requests += [self.limits.request] * self._setup.uses_exact_limits
+        self._jobs = [Jobs(*shared)] * self._setup.uses_jobs
+        self._requests += [workload.request for workload in self._jobs]
         self._requests += [self._flood] * self._setup.is_small
         # Each of these workloads is too expensive for every history.
         if random.random() < 0.5:
@@ -118,7 +121,7 @@ class Clients:
 
     async def check_all(self, process: Process) -> None:
         others = self._batches, self._sales, self.restores, self.erasures
-        for workload in (*self._replicated, *others, *self._sharded):
+        for workload in (*self._replicated, *others, *self._jobs, *self._sharded):
             await workload.check_all(process)
 
     # The life of a process.

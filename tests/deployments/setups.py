@@ -62,6 +62,8 @@ class Setup:
     """The setting `horizon` in seconds, if it differs from the default."""
     past_starts: int = 0
     """The number of exited processes that the first member remembers."""
+    uses_jobs: bool = False
+    """Whether the processes work on a queue."""
 
     @classmethod
     def draw(cls, random: Random, *, is_small: bool) -> Setup:

@@ -33,8 +33,9 @@ class Crawler:
 
     def finish(self, node, job):
         if job.key == "poison" or random.random() < 0.03:
-            if random.random() < 0.5:
-                job.retry_in(1)
+            outcomes = job.retry_in, job.postpone, lambda _: job.fail("no", retry_in=1), bool
+            with node.batch() if self.uses_batches else nullcontext():
+                random.choice(outcomes)(1)
             return
         self.finished[job.key, job.value] += 1
         with node.batch() if self.uses_batches else nullcontext():

@@ -69,3 +69,30 @@ def test_threads_of_two_nodes_run_each_job_once(tmp_path):
         a.map("todo").update(dict.fromkeys(map(str, range(500))))
         until(lambda: b.counter("done").value >= 500 and not (a.map("todo") or b.map("todo")))
     assert sorted(int(key) for future in futures for key in future.result()) == list(range(500))
+
+
+FORKING_WORKER = """
+import os
+from coterie import BlockingNode, Config
+from coterie.node import ForkedError
+
+with BlockingNode(Config(bind="127.0.0.1:0", secret=SECRET)) as node:
+    node.map("todo")["a"] = 1
+    job = node.work("todo").get(30)
+    if os.fork() == 0:
+        try:
+            job.done()
+        except ForkedError as error:
+            print(error, flush=True)
+        os._exit(0)
+    os.wait()
+    job.done()
+    assert not node.map("todo")
+"""
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs fork")
+def test_done_in_a_forked_child_raises():
+    command = [sys.executable, "-P", "-c", FORKING_WORKER.replace("SECRET", repr(SECRET))]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+    assert "cannot use this job after a fork" in done.stdout
