@@ -54,7 +54,7 @@ SOURCES = """
     Decimal("1.5"); Decimal("NaN"); Fraction(1, 3); 1j
     ""; " "; "\\0"; "a\\0b"; "\\ud800"; "a\\udcff"; "\\U0010ffff"; "a\\nb"; "%s{0}"
     "x" * 64; "é" * 127; "x" * 255; "x" * 1000; "x" * 4090; "é" * 4000; "x" * 65_000; "x" * 70_000
-    "9" * 400; "9" * 5000; "inf"; "nan"; "1e308"; "²"; "coterie.limits"
+    "9" * 400; "9" * 5000; "inf"; "nan"; "1e308"; "²"; "coterie.limiters"
     b""; b"\\0"; b"\\xff"; b"\\xff" * 4090; b"x" * 70_000; bytearray(b"x"); memoryview(b"x")
     Text("text"); Text("\\ud800"); Number(3); Number(2**70); Real(1.5); Binary(b"x")
     Level.HIGH; Role.WEB

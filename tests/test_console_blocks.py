@@ -69,6 +69,7 @@ SETUP = {
         "mkdir -p /var/log/coterie",
         SECRET,
     ],
+    "coterie jobs list": [AGENT, "coterie wait --for ready"],
     "coterie owner nightly": [AGENT, script("nightly.sh")],
     "coterie lead nightly": [AGENT, script("report.sh")],
     "./deploy.sh": [script("deploy.sh")],

@@ -70,7 +70,7 @@ class Chooser(NamedTuple):
             # The job has just expired.
             self.backlog.mark_changed(job.id)
             return None
-        attempt = Attempt(job.id, key, writes, payload, 1, terms.timeout, now)
+        attempt = Attempt(job.id, key, writes, payload, 1, terms.first_timeout, now)
         previous = self.claims.read(job.id)
         if previous is not None and previous.job_stamp == writes[0][STAMP]:
             attempt.number = previous.attempt + 1

@@ -8,12 +8,15 @@ from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.persistence import Persistence
 from coterie.gossip.replication.replication import Replication
 from coterie.gossip.support.internal_maps import InternalMap, InternalMaps
-from coterie.gossip.timing import MILLISECOND
+from coterie.gossip.timing import MILLISECOND, SECOND
 
 from .completions import Completions
 
 RETRY_INTERVAL_NS = 100 * MILLISECOND
 """How soon another task is woken if the first one takes no job, or the member cannot work yet."""
+
+MAX_WAIT_FOR_TURN_NS = 60 * SECOND
+"""The wait usually takes at most a second, but the owner of the job's key may not respond."""
 
 
 class Failure(NamedTuple):
@@ -43,6 +46,13 @@ class Terms(NamedTuple):
 
     timeout: int
     attempts: int
+    is_paced: bool = False
+    """Whether the job must wait for its turn, and starts only with `WorkQueue.start_turn`."""
+
+    @property
+    def first_timeout(self) -> int:
+        """The timeout of a job that is handed out. It includes the wait for a turn."""
+        return self.timeout + MAX_WAIT_FOR_TURN_NS * self.is_paced
 
 
 class QueueContext(NamedTuple):

@@ -55,15 +55,17 @@ def parse_record(payload: Payload) -> Failure | None:
     return None
 
 
-def requeue(jobs: LWWMap, failed: LWWMap, key: StoredKey) -> None:
-    """Move `key` from `failed` back to `jobs`, or raise `KeyError`. Call this in a batch."""
+def requeue(jobs: LWWMap, failed: LWWMap, key: StoredKey) -> bool:
+    """Move `key` from `failed` back to `jobs`, and return whether it was there."""
+    if key not in failed:
+        return False
     # An entry in the queue is either newer, or about to be removed. A put is right for both.
     source = jobs if key in jobs else failed
     ends_at = source.ends_at(key)
     ttl = None if ends_at is None else max(MIN_TTL_S, ends_at - jobs.clock.time() / SECOND)
-    value = source[key]
+    jobs.put(key, source[key], ttl)
     del failed[key]
-    jobs.put(key, value, ttl)
+    return True
 
 
 def _shorten(reason: str) -> str:

@@ -13,6 +13,7 @@ from coterie.gossip.wire.messages import KEY_BYTES
 from coterie.node.concurrency.node_lock import reads, uninterrupted
 from coterie.node.configuration.durations import NS, check_timeout, to_seconds
 from coterie.node.coordination.handles import CLOSED_POLL_SECONDS, Handle, HandleRuntime
+from coterie.node.coordination.limiter_stats import LimiterId
 from coterie.node.coordination.quota_warnings import require_possible_quota
 from coterie.node.peer_clock import clock
 
@@ -41,6 +42,8 @@ def check_count(n: object) -> None:
 class LimiterBase(Handle):
     """The arguments, key hashing and window arithmetic common to both kinds of limiter."""
 
+    _is_exact = False
+
     def __init__(
         self, runtime: Callable[[], HandleRuntime], name: str, rate: int, per: float | timedelta
     ) -> None:
@@ -61,8 +64,8 @@ class LimiterBase(Handle):
         super().__init__(runtime)
         self._name = name
         self._rate = rate
-        self._stats_key = name, rate, per
         self._window_ns = round(per * NS)
+        self._stats_key = LimiterId(name, rate, self._window_ns, self._is_exact)
         self._hash = blake2b(pack([name, self._window_ns]), digest_size=KEY_BYTES)
         self._description = f"{name!r}: {rate} in {per} s"
 
@@ -179,6 +182,8 @@ class Limiter(LimiterBase):
 @uninterrupted
 class ExactLimiterBase(LimiterBase):
     """The parts that the exact limiters for trio, asyncio and blocking code share."""
+
+    _is_exact = True
 
     def __init__(
         self, runtime: Callable[[], HandleRuntime], name: str, rate: int, per: float | timedelta

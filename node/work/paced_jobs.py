@@ -110,7 +110,7 @@ class PacedJobReader[V = Any](JobReader[V]):
         delay = await self._pacer.wait_or_book(
             key, seconds, queue.name, has_appointment=attempt.has_appointment
         )
-        if delay is None and not self._closed and worker.restart_timeout(attempt):
+        if delay is None and not self._closed and worker.start_turn(attempt, self._terms.timeout):
             return True
         # The appointments of deleted jobs stay booked, but no job need wait for more than all jobs.
         longest = seconds * (queue.count_jobs() + 1)

@@ -59,7 +59,11 @@ class Workers:
         if name not in self._workers:
             subscribers.follow_store(peer.components.work_queues)
             self._workers[name] = Worker(self._node, name)
-        arguments = self._workers[name], Terms(to_ns(seconds), attempts), converter
+        arguments = (
+            self._workers[name],
+            Terms(to_ns(seconds), attempts, pace is not None),
+            converter,
+        )
         if pace is None:
             return subscribers.add(JobReader(*arguments))
         return subscribers.add(PacedJobReader(*arguments, pace, self._pacer))

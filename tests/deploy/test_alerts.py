@@ -55,6 +55,10 @@ HEALTHY = {
     'coterie_disk_commit_seconds_bucket{le="1.0"}': "0+60x60",
     'coterie_disk_commit_seconds_bucket{le="2.5"}': "0+60x60",
     'coterie_disk_commit_seconds_bucket{le="+Inf"}': "0+60x60",
+    'coterie_queue_jobs{queue="q"}': "5x60",
+    # The workers restart.
+    'coterie_queue_workers{queue="q"}': "2x57 0x2",
+    'coterie_queue_failed_jobs{queue="q"}': "0x60",
     "coterie_http_certificate_expiry_seconds": "7776000x60",
 }
 """One hour of metrics of a healthy cluster, with one sample per minute."""
@@ -83,6 +87,8 @@ REASONS = {
     "CoterieStoreFull": {"coterie_store_bytes": "700x50 900x9"},
     "CoterieDiskFull": {"coterie_disk_bytes": "900x60", "coterie_disk_limit_bytes": "1000x60"},
     "CoterieDiskSlow": {'coterie_disk_commit_seconds_bucket{le="1.0"}': "0+50x60"},
+    "CoterieQueueWithoutWorkers": {'coterie_queue_workers{queue="q"}': "2x50 0x9"},
+    "CoterieJobsFailed": {'coterie_queue_failed_jobs{queue="q"}': "0x58 1x1"},
     "CoterieCertificateExpires": {"coterie_http_certificate_expiry_seconds": "1209630-60x60"},
 }
 

@@ -136,5 +136,5 @@ async def test_limiter_statistics_saturate():
     async with SimulatedCluster(nodes=1) as cluster:
         node = cluster["n0"]
         assert not node.limiter("calls", rate=5, per=60).hit("key", 10**20)
-        (answer,) = [each async for each in await node.query("coterie.limits")]
-        assert answer.payload == [["calls", 5, 60, 0, 2**63 - 1]]
+        (answer,) = [each async for each in await node.query("coterie.limiters")]
+        assert answer.payload == [["calls", 5, 60 * 10**9, False, 0, 2**63 - 1]]

@@ -29,7 +29,7 @@ ROOT = Path(__file__).parents[3]
 
 def scrape(node, requests=None):
     """Return the metric families of `node` by name."""
-    found = metrics(node, requests or {}, expiry=time.time() + 60)
+    found = metrics(node, requests or {}, {}, expiry=time.time() + 60)
     return families(text_format(found).decode())
 
 

@@ -254,3 +254,43 @@ async def test_failures_and_postponements_leave_nothing_behind():
             sizes.append((len(runtime_of(node).peer.store.entries), disk_bytes(cluster, "n0")))
         assert sizes[3][0] <= sizes[1][0]
         assert sizes[3][1] <= sizes[1][1] * 1.1
+
+
+@simulated
+async def test_job_that_is_too_large_for_a_batch_can_be_retried():
+    async with SimulatedCluster(1) as cluster:
+        node = cluster["n0"]
+        jobs, job = await first_job(node, "x" * 2**21)
+        job.fail(ExceptionGroup("tasks", [OSError("the cause")]), final=True)
+        [failed] = node.failed_jobs("todo")
+        assert "OSError: the cause" in failed.reason
+        failed.retry()
+        with node.batch():
+            failed.retry()
+        assert len((await jobs.get(1)).value) == 2**21
+        assert not node.map("todo.failed")
+
+
+@simulated
+async def test_leave_completes_a_failure_in_a_batch():
+    async with SimulatedCluster(2) as cluster:
+        _, job = await first_job(cluster["n1"])
+        with cluster["n1"].batch():
+            job.fail("no", final=True)
+        await cluster["n1"].leave()
+        assert (list(cluster["n0"].map("todo")), len(cluster["n0"].map("todo.failed"))) == ([], 1)
+
+
+@simulated
+async def test_rollback_keeps_the_time_that_an_earlier_batch_has_asked_for():
+    async with SimulatedCluster(1) as cluster:
+        node = cluster["n0"]
+        jobs, job = await first_job(node, timeout=10)
+        with node.batch():
+            job.retry_in(15)
+        with suppress(KeyError), node.batch():
+            job.postpone(1)
+            raise KeyError
+        began = trio.current_time()
+        await jobs.get(20)
+        assert trio.current_time() - began == pytest.approx(15, abs=0.1)

@@ -98,3 +98,59 @@ async def test_pace_by_needs_pace():
     async with SimulatedCluster(1) as cluster:
         with pytest.raises(TypeError, match="needs pace"):
             cluster["n0"].work("todo", pace_by=str)
+
+
+async def pace_fleet(cluster, starts, tasks, **options):
+    """Work on all nodes until the queue is drained, and record when each job starts."""
+
+    async def consume(node):
+        async for job in node.work("todo", pace_by=lambda job: job.value, **options):
+            starts[job.key] = trio.current_time()
+            job.done()
+
+    async with trio.open_nursery() as nursery:
+        for name in cluster.names * tasks:
+            nursery.start_soon(consume, cluster[name])
+        await cluster["n0"].wait_drained("todo", timeout=100)
+        nursery.cancel_scope.cancel()
+
+
+@simulated
+async def test_wait_for_a_turn_uses_no_timeout():
+    async with SimulatedCluster(3) as cluster:
+        cluster["n0"].map("todo").update(dict.fromkeys(map(str, range(20))))
+        await pace_fleet(cluster, starts := {}, 2, pace=1, timeout=0.3, attempts=1)
+    assert len(starts) == 20
+
+
+@simulated
+async def test_fast_pace_delays_no_other_key():
+    async with SimulatedCluster(1) as cluster:
+        cluster["n0"].map("todo").update(dict.fromkeys(map(str, range(200)), "busy"))
+        await trio.sleep(0.1)
+        cluster["n0"].map("todo")["other"] = "quiet"
+        await pace_fleet(cluster, starts := {}, 1, pace=0.05)
+    began = min(starts.values())
+    assert starts["other"] - began < 1
+    assert max(starts.values()) - began == pytest.approx(10, abs=0.5)
+
+
+@simulated
+async def test_leave_during_the_wait_for_a_turn_uses_no_attempt():
+    async def program(node):
+        if node.name == "n1":
+            async for job in node.work("todo", pace=0.9, attempts=1):
+                job.done()
+
+    async with SimulatedCluster(2, program=program) as cluster:
+        node = cluster["n0"]
+        await trio.sleep(3)
+        node.map("todo").update({"a": 1, "b": 2})
+        await trio.sleep(0.5)
+        # The appointment of "b" arrives while this call has the turn.
+        with trio.move_on_after(0.1):
+            await node.pace("todo", every=0.9)
+        await trio.sleep(0.7)
+        await cluster.leave("n1")
+        job = await node.work("todo", attempts=1).get(5)
+        assert (job.key, job.attempt) == ("b", 1)
