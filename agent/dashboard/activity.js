@@ -73,6 +73,9 @@ function describeEvent(event) {
   }
 }
 
+/** The kinds of rows that stand for missed events, any of which might have matched a filter. */
+const MISSED_KINDS = ["gap", "lost", "lagged"];
+
 export class Events extends Component {
   state = { filter: "", frozen: null };
   editor = new Editor(this);
@@ -90,13 +93,13 @@ export class Events extends Component {
     this.editor.run(() => this.editor.send({ method: "POST", path: "v1/broadcast", body, what: `broadcast to "${topic}"`, onSaved }));
   }
 
-  render({ events }, { filter, frozen }, { canWrite }) {
+  render({ events }, { filter, frozen }, { session: { canWrite } }) {
     const shown = frozen ?? events;
     const newer = frozen ? events.filter((event) => event.number > (frozen[0]?.number ?? 0)).length : 0;
     const needle = filter.toLowerCase();
     const rows = shown
       .map((event) => [event, describeEvent(event)])
-      .filter(([, text]) => text.join(" ").toLowerCase().includes(needle));
+      .filter(([event, text]) => MISSED_KINDS.includes(event.kind) || text.join(" ").toLowerCase().includes(needle));
     return html`<section class="panel events" id="events">
       <header>
         <h2>Events</h2>
@@ -106,6 +109,8 @@ export class Events extends Component {
           ${frozen ? `Resume${newer ? ` (${newer} new)` : ""}` : "Pause"}</button>
       </header>
       ${!rows.length && html`<p class="soft">${events.length ? "No event matches the filter." : "No events since this page was opened."}</p>`}
+      ${rows.length > 0 && rows.length < shown.length && html`<p class="soft">The filter hides ${pluralize(shown.length - rows.length, "event")}.</p>`}
+      ${shown.at(-1)?.number > 1 && html`<p class="soft">Only the latest ${shown.length} events are kept.</p>`}
       <ul class="rows scroll" tabindex="0" aria-label="Events, newest first">
         ${rows.map(
           ([event, [icon, subject, text]]) => html`<li key=${event.number}>

@@ -7,7 +7,7 @@ import { Coordination, PresenceDialog, keepSilentLimits } from "./coordination.j
 import { Data, select } from "./data.js";
 import { DiagnosticsDialog } from "./diagnostics.js";
 import { drafts } from "./drafts.js";
-import { Confirmation, guardRepeatedPresses, retry } from "./editing.js";
+import { Confirmation, guardRepeatedPresses, retry, unanswered } from "./editing.js";
 import { formatTime, formatValue, parseExactly } from "./formats.js";
 import { Header, LossNotice } from "./header.js";
 import { Poller } from "./loading.js";
@@ -44,13 +44,19 @@ class App extends Component {
   pollers = Object.fromEntries(Object.entries(POLLED).map(([name, path]) =>
     [name, new Poller(() => read(path), (update) => this.onPolled(name, update), POLL_INTERVAL_MS)]));
 
+  /** What the user may do, and how the agent is doing. It is changed in place, because a component
+   * that renders by itself keeps the context with which it was created. */
+  session = {};
+
   /** Tells all components what the user may do, so that they offer no action that would be rejected. */
   getChildContext() {
-    const { scope, token } = this.state.live ?? {};
+    const { live, stream, unknown } = this.state;
+    const { scope, token } = live ?? {};
     const canWrite = scope === "write" || scope === "admin";
     const readOnlyReason = canWrite ? "" : token ? `the token ${token} may only read` : "this address needs `http_tokens` for writes";
+    Object.assign(this.session, { canWrite, readOnlyReason, isAdmin: scope === "admin", isLost: stream === "lost", unknown });
     const onUnknown = (sent) => this.setState(({ unknown }) => ({ unknown: [...unknown, sent] }));
-    return { canWrite, readOnlyReason, isAdmin: scope === "admin", isLost: this.state.stream === "lost", confirm: this.confirm, notify: this.notify, onUnknown };
+    return { session: this.session, confirm: this.confirm, notify: this.notify, retry: (sent) => this.retry(sent), onUnknown };
   }
 
   notify = (notice) => this.setState({ notice });
@@ -77,6 +83,7 @@ class App extends Component {
     this.live.stop();
     for (const poller of Object.values(this.pollers)) poller.stop();
     this.state.question?.onAnswer(false);
+    this.number = 0;
     this.setState({ ...INITIAL_STATE, login: reason });
   }
 
@@ -94,6 +101,8 @@ class App extends Component {
       const reason = this.state.live ? "Your login has ended. What you have typed is kept." : "";
       if (this.state.login === null) this.endLogin(fields.token_file ? `Enter the token in ${fields.token_file}` : reason);
     });
+    // Only this page has the keys with which Retry applies an edit once.
+    window.addEventListener("beforeunload", (event) => (this.state.unknown.length || unanswered.size) && event.preventDefault());
     document.addEventListener("keydown", (event) => {
       if (event.repeat && event.key === this.shortcutKey) return event.preventDefault();
       this.shortcutKey = null;
@@ -162,7 +171,7 @@ class App extends Component {
       ${stream === "connecting" && html`<p class="banner" role="status">Updating…</p>`}
       ${unknown.map((sent) => html`<p class="banner unknown" role="alert" key=${sent.headers["Idempotency-Key"]}>The outcome is unknown: ${sent.what}.
         ${" "}<button onClick=${() => this.retry(sent)}>Retry</button> <button class="link" onClick=${() => this.forget(sent)}>Dismiss</button></p>`)}
-      ${notice && html`<p class="banner outcome" role="alert">${notice} <button class="link" onClick=${() => this.notify("")}>Dismiss</button></p>`}
+      ${notice && html`<p class="banner outcome" role="alert">${notice} <button class="link" data-row onClick=${() => this.notify("")}>Dismiss</button></p>`}
     </div>`;
   }
 

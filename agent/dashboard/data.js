@@ -84,7 +84,9 @@ class Value extends PagedList {
   getChildContext() {
     // A request cannot name a binary key.
     const isBinary = this.state.data?.path.some((step) => !step.is_text);
-    return { editor: this.editor, canWrite: this.context.canWrite && !isBinary };
+    const { session } = this.context;
+    const readOnly = { __proto__: session, canWrite: false, readOnlyReason: "the dashboard cannot edit values under a binary key" };
+    return { editor: this.editor, session: isBinary ? readOnly : session };
   }
 
   componentDidUpdate(_, previous) {
@@ -108,8 +110,8 @@ class Value extends PagedList {
     });
   }
 
-  render({ selection, onOpen, others }, { data: page }, { readOnlyReason }) {
-    const { canWrite } = this.getChildContext();
+  render({ selection, onOpen, others }, { data: page }) {
+    const { canWrite, readOnlyReason } = this.getChildContext().session;
     if (!page) return html`<div class="value-pane">${this.renderStatus()}</div>`;
     const { path, type } = page;
     if (page.is_sharded && !page.entries) return html`<${ShardedLookup} name=${path[0].key} />`;
@@ -125,7 +127,7 @@ class Value extends PagedList {
       </header>
       ${this.renderStatus()}
       ${selection.type && selection.type !== type && html`<p>This name already exists as a ${type}, so it cannot be a ${selection.type}.</p>`}
-      ${!canWrite && html`<p class="soft">Read-only: ${readOnlyReason || "the dashboard cannot edit values under a binary key"}.</p>`}
+      ${!canWrite && html`<p class="soft">Read-only: ${readOnlyReason}.</p>`}
       ${page.is_sharded && html`<p>This is not the sharded map of the same name.</p>`}
       <${Operations} page=${page} others=${others} onOpen=${onOpen} redraw=${() => this.forceUpdate()}
         filter=${() => this.filter(type === "set" ? "an element" : "a key")} />
@@ -156,7 +158,7 @@ const agentExport = location.host === "127.0.0.1:7848" ? "" : formatVariable("CO
 const WRITE_SAMPLES = ["counter increment visits 5", "set add online alice", "map put config theme dark"];
 const READ_SAMPLES = ["names", "members"];
 
-function Empty({ live: { application, token } }, { canWrite }) {
+function Empty({ live: { application, token } }, { session: { canWrite } }) {
   const exports = application ? "" : `${agentExport}${token ? formatVariable("COTERIE_TOKEN", "…") : ""}`;
   const commands = (canWrite ? WRITE_SAMPLES : READ_SAMPLES).map((line) => formatCommand(application, line.split(" ")));
   const advice = canWrite
@@ -189,8 +191,8 @@ export class Data extends Component {
     window.removeEventListener("hashchange", this.onSelected);
   }
 
-  render({ live }, { selection, existing, message }, { canWrite }) {
-    const isOpen = selection.place || selection.type;
+  render({ live }, { selection, existing, message }, { session: { canWrite } }) {
+    const isOpen = selection.place || "name" in selection && TYPES.includes(selection.type);
     const others = live.members
       .filter((each) => each.state === "alive" && !each.observer && each.name !== live.name)
       .map((each) => each.name).sort(compareNames);

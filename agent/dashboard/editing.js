@@ -11,6 +11,9 @@ const randomKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 
 const isUnanswered = ({ status }) => status === 0 || status >= 500 && status !== 507;
 
+/** The edits that are on their way to the agent. */
+export const unanswered = new Set();
+
 /** Sends the edits of one component, one at a time, and holds the state of the latest. */
 export class Editor {
   state = "idle"; // Or "pending", "saved" or "failed".
@@ -32,6 +35,7 @@ export class Editor {
   /** Runs `steps`, which may ask questions and call `send`, unless an edit is pending. Shows any error. */
   async run(steps) {
     if (this.state === "pending") return;
+    this.latest = null;
     this.show("pending", "Pending…");
     try {
       await steps();
@@ -48,20 +52,24 @@ export class Editor {
     const headers = { "Idempotency-Key": randomKey(), Prefer: "return=minimal", ...version && { "Coterie-Version": version } };
     const sent = { ...edit, headers, onRetried: (state, text) => this.latest === sent && this.state === "failed" && this.show(state, text) };
     this.latest = sent;
+    unanswered.add(sent);
     try {
-      await request(sent.method, sent.path, sent);
+      await request(sent.method, sent.path, sent).finally(() => unanswered.delete(sent));
     } catch (problem) {
       if (!isUnanswered(problem)) throw problem;
       this.owner.context.onUnknown(sent);
       edit.onUnknown?.();
-      throw new Error(`${problem.message}. The change may still take effect. Retry, at the top of the page, applies it only once.`);
+      throw new Error(`${problem.message}. The change may still take effect. Retry applies it only once.`);
     }
     this.show("saved", `Done: ${edit.what}`);
     edit.onSaved?.();
   }
 
   render() {
-    return html`<p class="result ${this.state === "failed" ? "problem" : "soft"}" role="status" data-state=${this.state}>${this.text}</p>`;
+    const { session, retry } = this.owner.context;
+    const canRetry = this.state === "failed" && session.unknown.includes(this.latest);
+    return html`<p class="result ${this.state === "failed" ? "problem" : "soft"}" role="status" data-state=${this.state}>${this.text}${canRetry
+      && html`${" "}<button onClick=${() => retry(this.latest)}>Retry</button>`}</p>`;
   }
 }
 
@@ -99,7 +107,7 @@ export function Confirmation({ action, what, alternative, onAnswer }) {
 const DOUBLE_CLICK_MS = 600;
 
 /** Ignores the repetitions of a held Enter, and the second half of a double-click or double tap if
- * something else has moved under the pointer. */
+ * it would submit a form again, or if something else has moved under the pointer. */
 export function guardRepeatedPresses() {
   window.addEventListener("keydown", (event) => {
     if (!event.repeat || event.key !== "Enter" && (event.key !== " " || event.target.matches("input, textarea"))) return;
@@ -114,7 +122,8 @@ export function guardRepeatedPresses() {
     const control = target.closest("button, dialog, [role=button]");
     const isNear = first && Math.hypot(x - first.x, y - first.y) < (event.pointerType === "touch" ? 40 : 10);
     const isSecond = isNear && (event.detail > 1 || timeStamp - first.timeStamp < DOUBLE_CLICK_MS);
-    if (isSecond && control && (control !== first.control || control.textContent !== first.text)) {
+    const isResubmission = event.detail > 1 && control?.form;
+    if (isSecond && control && (isResubmission || control !== first.control || control.textContent !== first.text)) {
       event.preventDefault();
       event.stopPropagation();
       // The press has already moved the focus.

@@ -59,6 +59,30 @@ export const formatAddress = (host, port) => (!port ? host : host.includes(":") 
 export const parseExactly = (text) => JSON.parse(text, (_, value, context) =>
   (typeof value === "number" && context ? JSON.rawJSON(context.source) : value));
 
+/** Returns whether `text` is exactly how Python writes some number. */
+function isCanonicalNumber(text) {
+  if (/^(0|-?[1-9]\d{0,4299})$/.test(text) || text === "-0.0") return true;
+  const number = Number(text);
+  if (!Number.isFinite(number)) return false;
+  const [digits, exponent] = number.toExponential().split("e");
+  if (exponent < -4 || exponent >= 16) return text === `${digits}e${exponent[0]}${exponent.slice(1).padStart(2, "0")}`;
+  return text === `${number}${Number.isInteger(number) ? ".0" : ""}`;
+}
+
+/** Converts typed text to JSON, like `parse_value` in the CLI. Text that starts like JSON must be
+ * valid. Any other text is a string, unless it is a keyword or a number that would read back the same. */
+export function asJson(text) {
+  const trimmed = text.replace(/^[ \t\n\r]+|[ \t\n\r]+$/g, "");
+  if (!/^["[{]/.test(trimmed)) return /^(true|false|null)$/.test(trimmed) || isCanonicalNumber(trimmed) ? text : JSON.stringify(text);
+  try {
+    JSON.parse(text);
+  } catch (error) {
+    throw new Error(`invalid JSON: ${error.message}. To store it as text, put it in double quotes.`);
+  }
+  // Return the original text, because parsing would round large integers.
+  return text;
+}
+
 export const formatValue = (value) => JSON.stringify(value);
 
 /** Formats the `text` that the agent has sent of a value, for use in a sentence. */

@@ -49,7 +49,7 @@ function headline({ members, name, phase, ready, reason, losses, shards, minorit
   return ["alive", `${allOf(alive.length, "member")} are alive and have all data`];
 }
 
-export function Header({ live, agreement, unreached, services, lost, onKey, onLogOut }, { readOnlyReason }) {
+export function Header({ live, agreement, unreached, services, lost, onKey, onLogOut }, { session: { readOnlyReason } }) {
   const [icon, text] = headline(live, agreement, unreached, services, lost);
   const states = ["alive", "suspect", "failed", "left"].map((state) => [
     state,

@@ -74,6 +74,6 @@ export class Loader extends Component {
 
   renderStatus() {
     const { data, problem } = this.state;
-    return html`<${Status} data=${data} problem=${problem || (this.context.isLost && "the agent is not responding")} />`;
+    return html`<${Status} data=${data} problem=${problem || (this.context.session.isLost && "the agent is not responding")} />`;
   }
 }

@@ -2,7 +2,7 @@
 
 import { read } from "./agent.js";
 import { Editor } from "./editing.js";
-import { compareNames, formatDuration, formatRtt, pluralize } from "./formats.js";
+import { compareNames, formatCommand, formatDuration, formatRtt, pluralize } from "./formats.js";
 import { Graph } from "./graph.js";
 import { Loader } from "./loading.js";
 import { Component, Dialog, Status, StatusIcon, createRef, html, moveFocus, tabStop } from "./page.js";
@@ -47,11 +47,12 @@ function Table({ me, members, onOpen }) {
 }
 
 /** Explains how to add a second member. */
-function JoinHint({ address, application }) {
+function JoinHint({ application, join: { arguments: words, needs_secret: needsSecret } }) {
   if (application) return html`<p class="hint">This process is the only member. Other processes of ${application} on this host join when they start.</p>`;
   return html`<div class="hint">
-    <p>This agent is the only member. Start a second agent, using the same secret if there is one:</p>
-    <pre>coterie agent --name b --bind 127.0.0.1:0 --http 127.0.0.1:0 --join ${address}</pre>
+    <p>This agent is the only member. To start a second one on its host, ${needsSecret && "set COTERIE_SECRET to this agent's secret, and "}run:</p>
+    <pre>${formatCommand(null, words)}</pre>
+    ${needsSecret && html`<p>No agent can join one that was started with --dev, because its secret is random.</p>`}
   </div>`;
 }
 
@@ -63,7 +64,9 @@ export class Members extends Component {
     const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
     const matching = members.filter((member) => matches(member, words));
     const maxInGraph = matchMedia("(max-width: 720px)").matches ? MAX_PHONE_GRAPH_MEMBERS : MAX_GRAPH_MEMBERS;
-    const shown = view || (members.length > maxInGraph ? "table" : "graph");
+    // The graph has no place for a member that has left.
+    const hasOnlyLeft = matching.length > 0 && matching.every((member) => member.state === "left");
+    const shown = hasOnlyLeft ? "table" : view || (members.length > maxInGraph ? "table" : "graph");
     const choice = (value) => html`<button aria-pressed=${shown === value}
       onClick=${() => this.setState({ view: value })}>${value === "graph" ? "Graph" : "Table"}</button>`;
     return html`<section class="panel members" id="members">
@@ -77,7 +80,7 @@ export class Members extends Component {
       ${!matching.length ? html`<p class="soft">No member matches the filter.</p>` : shown === "graph"
         ? html`<${Graph} me=${me} members=${matching} unreached=${unreached} onOpen=${onOpen} />`
         : html`<${Table} me=${me} members=${matching} onOpen=${onOpen} />`}
-      ${members.length === 1 && html`<${JoinHint} address=${live.address} application=${live.application} />`}
+      ${members.length === 1 && html`<${JoinHint} join=${live.join} application=${live.application} />`}
     </section>`;
   }
 }
@@ -86,17 +89,16 @@ export class Members extends Component {
 export class MemberDialog extends Loader {
   editor = new Editor(this);
   dialog = createRef();
-  path = `v1/members/${encodeURIComponent(this.props.member.name)}`;
 
   async fetch() {
-    return (await read(`${this.path}/why`)).cases;
+    return (await read("v1/members/why", { name: this.props.member.name })).cases;
   }
 
   forceLeave = () => this.editor.run(async () => {
     const { name } = this.props.member;
     const { confirm } = this.context;
     const close = () => this.dialog.current?.close();
-    const edit = { method: "POST", path: `${this.path}/force-leave`, what: `force ${name} to leave`, onSaved: close, onUnknown: close };
+    const edit = { method: "POST", path: "v1/members/force-leave", query: { name }, what: `force ${name} to leave`, onSaved: close, onUnknown: close };
     const report = this.props.hasLostData ? " This also dismisses the report of the data that was lost with it." : "";
     const what = `This removes 1 member, ${name}, from the cluster. Do this only if it has stopped permanently. The others
       take over its bounded-counter rights, which can be spent twice if it is merely cut off.${report}`;
@@ -105,11 +107,11 @@ export class MemberDialog extends Loader {
       if (!problem.fields?.shards) throw problem;
       const loss = `Only ${name} has ${pluralize(problem.fields.shards, "shard")}. If it leaves, the entries of the sharded maps in
         them are lost for good, as with --lose-shards. To keep them, start it again instead.`;
-      if (await confirm("Lose shards", loss)) await this.editor.send({ ...edit, query: { lose_shards: true } });
+      if (await confirm("Lose shards", loss)) await this.editor.send({ ...edit, query: { name, lose_shards: true } });
     });
   });
 
-  render({ member, onClose }, { data: cases }, { isAdmin }) {
+  render({ member, onClose }, { data: cases }, { session: { isAdmin } }) {
     const isUnreachable = member.state === "suspect" || member.state === "failed";
     const facts = [
       ["state", html`<${StatusIcon} state=${member.state} /> ${formatState(member)}`],

@@ -85,7 +85,7 @@ export function keepFocus() {
   document.addEventListener("focusin", ({ target }) => {
     if (target.closest("dialog")) return;
     const row = target.closest("li");
-    nearest = [target, row, row?.nextElementSibling, row?.previousElementSibling, target.closest(".value-pane"), target.closest(".halves"), target.closest(".panel")];
+    nearest = [target, row, row?.nextElementSibling, row?.previousElementSibling, target.closest(".value-pane"), target.closest(".halves"), target.closest(".panel, .banners")];
   });
   new MutationObserver(() => {
     if (document.activeElement !== document.body || nearest[0]?.isConnected !== false) return;

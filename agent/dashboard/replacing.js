@@ -1,26 +1,12 @@
 // The form that replaces a register or an entry of a map.
 //
-// A draft remembers the version that was shown when it was begun, and every attempt sends that
-// version. Only the Replace of a conflict, which shows the newer value, sends another.
+// A draft remembers the version that was shown when its field was opened, and every attempt sends
+// that version. Only the Replace of a conflict, which shows the newer value, sends another.
 
 import { read } from "./agent.js";
 import { Field, discardIfUnchanged, drafts } from "./drafts.js";
-import { formatTime, formatValue, parseExactly } from "./formats.js";
+import { asJson, formatTime, formatValue, parseExactly } from "./formats.js";
 import { Component, Ttl, createRef, html } from "./page.js";
-
-/** Converts user input to JSON. A string needs no quotes unless it starts like JSON. */
-function asJson(text) {
-  try {
-    JSON.parse(text, (_, value) => {
-      if (value === Infinity || value === -Infinity) throw new RangeError("a number is too large");
-    });
-    // Return the original text, because parsing would round large integers.
-    return text;
-  } catch (error) {
-    if (!(error instanceof RangeError) && !/^\s*["[{]/.test(text)) return JSON.stringify(text);
-    throw new Error(`invalid JSON: ${error.message}. To store it as text, put it in double quotes.`);
-  }
-}
 
 /** Reads what is now at `place`, or at its entry or element `key`. */
 export const readCurrent = (place, key) => read("v1/dashboard/data", key === undefined ? { place } : { place, key });
@@ -55,6 +41,10 @@ function Conflict({ current, time, mine, onReplace, onDiscard }) {
 export class ValueForm extends Component {
   state = { conflict: null };
   form = createRef();
+  /** The version that was shown when the field first got the focus. The user may have copied its text. */
+  opened = undefined;
+  /** Ends once the latest save has learned its version. */
+  saving = null;
 
   componentDidMount() {
     if (this.props.ref) this.props.ref.current = this;
@@ -68,7 +58,8 @@ export class ValueForm extends Component {
   async begin(text) {
     const isTyped = drafts.has(this.draft) && drafts.get(this.draft).text !== text;
     if (isTyped && !await this.context.confirm("Discard", "This replaces the text that you have typed with the stored value.")) return;
-    drafts.set(this.draft, { text, version: this.props.shown.version });
+    this.opened = this.props.shown.version;
+    drafts.set(this.draft, { text, version: this.opened });
     this.setState({ conflict: null }, () => this.form.current.value.focus());
   }
 
@@ -82,16 +73,19 @@ export class ValueForm extends Component {
       const isCleared = discardIfUnchanged(typed);
       this.setState({ conflict: null });
       if (isCleared && document.activeElement === focused) this.form.current?.querySelector("input, textarea")?.focus();
-      if (isCleared) return onSaved?.();
-      // The user has kept typing, and thereby continues from the value that is now saved.
+      if (isCleared) onSaved?.();
+      if (asksForKey) return;
+      // Further typing continues from the value that is now saved.
       const saved = await readCurrent(place, key).catch(() => null);
       const isOwn = (saved?.rows ?? [saved]).every((each) => each?.text === formatValue(parseExactly(asJson(text))));
       if (isOwn && drafts.has(this.draft)) drafts.get(this.draft).version = saved.version;
+      this.opened = isOwn ? saved.version : undefined;
+      this.forceUpdate();
     };
     const onConflict = async () => this.showConflict(await readCurrent(place, key), text, key);
     const current = await readCurrent(place, key);
     if (!version && current.entries) return this.showConflict(current, text, key);
-    await this.context.editor.send({ ...keepingTtl(edit, current), version: version ?? current.version, onSaved: finish, onConflict })
+    await this.context.editor.send({ ...keepingTtl(edit, current), version: version ?? current.version, onSaved: () => (this.saving = finish()), onConflict })
       .catch((problem) => (problem.status === 412 ? onConflict() : Promise.reject(problem)));
   });
 
@@ -101,14 +95,21 @@ export class ValueForm extends Component {
     this.setState({ conflict }, () => this.form.current?.scrollIntoView({ block: "nearest" }));
   }
 
-  submit = (event) => {
+  onFocus = () => {
+    this.opened ??= this.props.shown?.version;
+    this.forceUpdate();
+  };
+
+  submit = async (event) => {
     event.preventDefault();
-    const { entry, asksForKey, shown } = this.props;
     const { key, value } = event.target;
+    await this.saving;
+    const { entry, asksForKey, shown } = this.props;
     this.save(value.value, asksForKey ? key.value : entry, asksForKey ? null : drafts.get(this.draft)?.version ?? shown.version);
   };
 
   discard = () => {
+    this.opened = this.state.conflict.current.version;
     drafts.delete(this.draft);
     if (this.props.asksForKey) drafts.delete(`${this.draft} key`);
     this.setState({ conflict: null }, this.props.onSaved);
@@ -117,7 +118,7 @@ export class ValueForm extends Component {
   render({ shown, text, rows = 1, asksForKey, action, children }, { conflict }) {
     return html`<form ref=${this.form} class="line" onSubmit=${this.submit} onInput=${() => conflict && this.setState({ conflict: null })}>
       ${asksForKey && html`<${Field} draft="${this.draft} key" name="key" required placeholder="key" aria-label="Key" />`}
-      <${Field} draft=${this.draft} text=${text} version=${shown?.version} name="value" rows=${rows} required
+      <${Field} draft=${this.draft} text=${text} version=${this.opened ?? shown?.version} onFocus=${this.onFocus} name="value" rows=${rows} required
         placeholder="text or JSON" aria-label="Value" />
       <button>${action}</button>
       ${children}

@@ -1,6 +1,7 @@
 // The health and names of the sharded maps. Their entries are spread over the members, so they are only looked up.
 
 import { read, request } from "./agent.js";
+import { Field } from "./drafts.js";
 import { formatBytes, formatValue, parseExactly, pluralize } from "./formats.js";
 import { Loader } from "./loading.js";
 import { Label, StatusIcon, html, moveFocus, tabStop } from "./page.js";
@@ -44,10 +45,8 @@ export class ShardedLookup extends Loader {
   async fetch() {
     const { key } = this.state;
     if (key === undefined) return {};
-    const segments = [this.props.name, key];
-    if (segments.some((text) => /^\.{0,2}$/.test(text))) throw new Error("a browser cannot request this name or key");
     try {
-      const body = await request("GET", `v1/sharded/${segments.map(encodeURIComponent).join("/")}`);
+      const body = await request("GET", "v1/sharded", { query: { name: this.props.name, key } });
       return { key, text: formatValue(parseExactly(body).value) };
     } catch (problem) {
       if (problem.status !== 404) throw problem;
@@ -70,11 +69,11 @@ export class ShardedLookup extends Loader {
     return html`<div class="value-pane">
       <header><h3><bdi><${Label} text=${name} /></bdi><span class="soft"> sharded map</span></h3></header>
       <form class="line" onSubmit=${(event) => this.lookUp(event)}>
-        <input name="key" required placeholder="key" aria-label="Key" /><button>Look up</button>
+        <${Field} draft="sharded key" name="key" rows="1" placeholder="key" aria-label="Key" /><button>Look up</button>
       </form>
       ${this.renderStatus()}
       ${data?.text === null && html`<p class="soft">There is no entry with the key <${Label} text=${data.key} />.</p>`}
-      ${data?.text && html`<pre class="text">${data.text}</pre>`}
+      ${data?.text && html`<p class="soft">The key <${Label} text=${data.key} /> has the value:</p><pre class="text">${data.text}</pre>`}
       <p class="soft">To list or change the entries, use <code>coterie sharded</code>.</p>
     </div>`;
   }

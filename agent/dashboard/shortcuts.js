@@ -10,6 +10,9 @@ const SHORTCUTS = [
   ["p", "pause or resume the event feed"],
   ["c", "run diagnostics"],
   ["↑ ↓", "move within a list, or from its filter into the list"],
+  ["Enter", "submit a value of one line"],
+  ["Shift+Enter", "add a line to a value"],
+  ["Ctrl+Enter", "submit a value of several lines"],
   ["Esc", "close a dialog, or clear a filter and leave it"],
 ];
 

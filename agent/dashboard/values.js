@@ -16,7 +16,3 @@ export function Values({ rows, open, onOpen }) {
     )}
   </ul>`;
 }
-
-/** Shows the length of the queue `name`, its workers, and a link to its failed jobs. */
-export const QueueFacts = ({ name, jobs, workers, failed, onOpen }) => html`${pluralize(jobs, "job")}, ${pluralize(workers, "worker")}, ${failed
-  ? html`<button class="link problem" onClick=${() => onOpen({ name: `${name}.failed`, type: "map" })}>${failed.toLocaleString("en")} failed</button>` : "none failed"}`;

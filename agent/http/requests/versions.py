@@ -8,6 +8,7 @@ to another name than that of the request.
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from hashlib import blake2b
+from secrets import randbits
 from typing import Any
 
 from starlette.requests import Request
@@ -15,12 +16,16 @@ from starlette.requests import Request
 from coterie.agent.http.requests.problems import Problem
 from coterie.crdt import CrdtError, LWWMap, ORMap, ORSet, Store
 from coterie.crdt.core.expiry import latest_payload
+from coterie.crdt.core.fragment import dot_of
 from coterie.crdt.core.keys import encode_component, encode_key, split
 from coterie.crdt.core.paths import walk
 from coterie.crdt.core.schema import TYPES
 from coterie.crdt.core.values import DELETED, is_expiring, value_of
 
 VERSION_HEADER = "coterie-version"
+
+MAX_LISTED_KEYS = 256
+"""Up to this size, a version describes a collection's writes, and so outlasts a restart."""
 
 
 def version_of(store: Store, key: bytes) -> str:
@@ -39,10 +44,35 @@ def _shown_state(store: Store, key: bytes) -> Any:
         return None if payload is DELETED else (value_of(payload), is_expiring(payload))
     value = TYPES[last.kind.KIND].view_of(store, key, (last.kind.KIND, len(key)))
     # A deletion also removes the values of the same name and another type.
-    namesakes = store.count(key[:-1]) - store.count(key)
+    name = key[:-1]
     if isinstance(value, LWWMap | ORMap | ORSet):
-        return store.count(key), namesakes
-    return value.value, is_expiring(payload), namesakes
+        return _contents(store, name)
+    has_namesakes = store.count(name) > store.count(key)
+    return value.value, is_expiring(payload), has_namesakes and _contents(store, name)
+
+
+class _ChangeCount:
+    """Counts the changes under a prefix. The key index keeps it current, and may discard it."""
+
+    def __init__(self) -> None:
+        self.count = randbits(64)
+        """It starts anywhere, so that no later counter repeats a version of an earlier one."""
+
+    def update(self, _key: bytes, /) -> None:
+        self.count += 1
+
+    def __len__(self) -> int:
+        return 1
+
+
+def _contents(store: Store, prefix: bytes) -> object:
+    """Return a value that changes with any key under `prefix`, at a cost that has a limit."""
+    count = store.count(prefix)
+    match store.key_index.aggregate(prefix, _ChangeCount, MAX_LISTED_KEYS):
+        case _ChangeCount() as changes:
+            return count, changes.count
+        case keys:
+            return [(key, [*map(dot_of, store.entries.get(key, ()))]) for key in keys]
 
 
 def check_version(request: Request, store: Store, name: str) -> None:

@@ -9,6 +9,7 @@ import pytest
 from coterie.cli.demo.cluster import block
 from tests.agent.clusters import ready_agents
 from tests.agent.dashboard.browser import field_value, open_new
+from tests.typed_values import EXAMPLES, REFUSED
 from tests.waiting import until
 
 
@@ -79,7 +80,7 @@ def test_success_does_not_stand_beside_a_later_edit(tab):
     enter(tab, ".value-pane textarea", "saved")
     tab.click(".value-pane button", "Set")
     tab.wait_for_text("Done", ".result")
-    for text in ("[draft] note", "12e345"):
+    for text in ("[draft] note", "{a: 1}"):
         enter(tab, ".value-pane textarea", text)
         until(lambda: "Done" not in tab.text(".result"))
         tab.click(".value-pane button", "Set")
@@ -140,15 +141,15 @@ def test_name_with_a_deadline_disappears(tab, agent):
     until(lambda: "fleeting" not in tab.text("#data") and "deadline" not in tab.text(".names"))
 
 
-def test_open_entry_follows_changes_and_never_overwrites_them(tab, agent):
+def test_open_entry_reports_changes_and_never_overwrites_them(tab, agent):
     put(agent, "maps", "shared", "k", value=1)
     open_new(tab, "shared", "map")
     tab.click(".entry button.value")
     until(lambda: tab.value("document.querySelector('.entry textarea')?.value") == "1")
-    put(agent, "maps", "shared", "k", value=2)
-    until(lambda: field_value(tab, ".entry textarea") == "2")
-    enter(tab, ".entry textarea", "mine")
     put(agent, "maps", "shared", "k", value=3)
+    tab.wait_for_text("The entry has changed to 3", ".entry")
+    assert field_value(tab, ".entry textarea") == "1"
+    enter(tab, ".entry textarea", "mine")
     tab.click(".entry button", "Put")
     tab.wait_for_text("the value was:", ".conflict")
     assert conflicting_values(tab) == ["3", "mine"]
@@ -474,3 +475,147 @@ def test_held_shortcut_acts_once(tab):
         "search",
         "",
     ]
+
+
+@pytest.mark.parametrize("kind", ["register", "mvregister"])
+def test_field_keeps_the_version_from_before_the_first_key(tab, agent, kind):
+    put(agent, f"{kind}s", f"opened {kind}", value="old")
+    open_new(tab, f"opened {kind}", kind)
+    tab.wait_for_text("old", ".value-pane pre")
+    tab.click(".value-pane textarea")
+    put(agent, f"{kind}s", f"opened {kind}", value="theirs")
+    tab.wait_for_text("theirs", ".value-pane pre")
+    tab.write("old, edited")
+    tab.press("Enter", 13)
+    until(lambda: conflicting_values(tab) == ['"theirs"', "old, edited"])
+    tab.click(".conflict button", "Discard")
+    for text in "first", "second":
+        enter(tab, ".value-pane textarea", text)
+        tab.press("Enter", 13)
+        tab.wait_for_text(text, ".value-pane li pre")
+
+
+def test_typed_text_becomes_a_value_as_in_the_cli(tab, agent):
+    texts = [text for text, _ in EXAMPLES] + REFUSED
+    results = tab.value(f"""import("{agent.http}/dashboard/formats.js").then(({{ asJson }}) =>
+        {json.dumps(texts)}.map((text) => {{
+            try {{ return asJson(text); }} catch {{ return ""; }}
+        }})
+    )""")
+    values = [repr(json.loads(each)) if each else None for each in results]
+    assert values == [repr(value) for _, value in EXAMPLES] + [None] * len(REFUSED)
+    open_new(tab, "release", "register")
+    enter(tab, ".value-pane textarea", "3.10")
+    tab.press("Enter", 13)
+    tab.wait_for_text("Done", ".result")
+    assert get(agent, "registers", "release") == "3.10"
+
+
+@pytest.mark.parametrize("size", [1, 1000])
+@pytest.mark.parametrize("kind", ["map", "ormap"])
+def test_deletion_asks_again_if_an_entry_has_changed(tab, agent, kind, size):
+    name = f"same size {kind} {size}"
+
+    def write(entries):
+        if kind == "map":
+            put(agent, "maps", name, value=entries)
+        else:
+            changes = [{"path": [key], "register": value} for key, value in entries.items()]
+            agent.client.request("POST", "v1", "ormaps", name, body=json.dumps(changes))
+
+    write({str(number): 1 for number in range(size)})
+    open_new(tab, name, kind)
+    tab.click(".value-pane header button", "Delete")
+    tab.wait_for_text("This deletes", ".question")
+    write({"0": 2})
+    tab.click("dialog button", "Yes")
+    tab.wait_for_text("The value has changed", ".question")
+    put(agent, "registers", "another name", value=size)
+    tab.click("dialog button", "Yes")
+    tab.wait_for_text(f'Deleted "{name}"', "#data")
+
+
+def test_retry_of_a_deletion_asks_again_if_a_key_was_replaced(tab, agent):
+    put(agent, "maps", "replaced", value={"old": 1})
+    open_new(tab, "replaced", "map")
+    tab.click(".value-pane header button", "Delete")
+    lose_next_write(tab, is_sent=False)
+    tab.click("dialog button", "Yes")
+    tab.wait_for_text("may still take effect", ".result")
+    agent.client.request("DELETE", "v1", "maps", "replaced", "old")
+    put(agent, "maps", "replaced", value={"new": 1})
+    tab.click(".result button", "Retry")
+    tab.wait_for_text("The value has changed", ".question")
+    assert get(agent, "maps", "replaced") == {"new": 1}
+
+
+def test_deletion_of_an_entry_asks_again(tab, agent):
+    put(agent, "maps", "moving", "k", value="first")
+    open_new(tab, "moving", "map")
+    tab.click("[aria-label='Delete k']")
+    tab.wait_for_text("first", ".question")
+    put(agent, "maps", "moving", "k", value="second")
+    tab.click("dialog button", "Yes")
+    tab.wait_for_text("second", ".question")
+
+
+def test_page_warns_before_a_reload_would_lose_an_unknown_outcome(tab):
+    warns = "!dispatchEvent(new Event('beforeunload', { cancelable: true }))"
+    open_new(tab, "reloaded", "counter")
+    assert not tab.value(warns)
+    lose_next_write(tab, is_sent=True)
+    tab.click(".value-pane button", "Add")
+    tab.wait_for_text("The outcome is unknown", ".banners")
+    assert tab.value(warns)
+    tab.click(".unknown button", "Retry")
+    tab.wait_for_text("Done", ".outcome")
+    assert not tab.value(warns)
+    until(lambda: focus(tab) == "Dismiss")
+
+
+def test_close_asks_before_it_discards_typed_text(tab, agent):
+    put(agent, "maps", "closing", "k", value=1)
+    open_new(tab, "closing", "map")
+    tab.click(".entry button.value")
+    enter(tab, ".entry textarea", "typed")
+    tab.click(".entry button", "Close")
+    tab.click("dialog button", "Cancel")
+    until(lambda: not tab.text("dialog"))
+    assert field_value(tab, ".entry textarea") == "typed"
+
+
+def test_double_click_adds_once(tab, agent):
+    open_new(tab, "doubled", "counter")
+    tab.double_click(".value-pane button", "Add")
+    tab.wait_for_text("Done", ".result")
+    assert get(agent, "counters", "doubled") == 1
+
+
+def test_phone_shows_the_error_of_a_put_into_a_long_map(tab, agent):
+    put(agent, "maps", "long", value=dict.fromkeys(map(str, range(100))))
+    tab.set_viewport(390, 600)
+    open_new(tab, "long", "map")
+    enter(tab, ".value-pane [name=key]", "k")
+    enter(tab, ".value-pane textarea", "[oops")
+    tab.press("Enter", 13)
+    tab.wait_for_text("invalid JSON", ".result")
+    assert tab.value("document.querySelector('.result').getBoundingClientRect().bottom") < 601
+
+
+def test_unknown_type_in_the_url_opens_nothing(tab):
+    open_new(tab, "x", "counter")
+    tab.value("location.hash = 'name=x&type=nope'")
+    tab.wait_for_text("Select a name", ".value-pane")
+
+
+def test_sharded_lookup_finds_any_key_and_names_it(tab, agent):
+    keys = ["..", ".", "a\nb", ""]
+    for number, key in enumerate(keys):
+        query = {"name": "odd keys", "key": key}
+        agent.client.request("PUT", "v1", "sharded", body=f'"value {number}"', query=query)
+    tab.click(".sharded button", "odd keys")
+    for number, key in enumerate(keys):
+        tab.value(f"document.querySelector('.value-pane [name=key]').value = {json.dumps(key)}")
+        tab.value("document.querySelector('.value-pane form').requestSubmit()")
+        tab.wait_for_text(f"value {number}", ".value-pane pre")
+        assert f"The key {key}".split() == tab.text(".value-pane p").split()[:-3]

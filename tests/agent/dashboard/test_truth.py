@@ -2,7 +2,11 @@
 
 import json
 import os
+import shlex
 import signal
+import socket
+import subprocess
+import sys
 import time
 from contextlib import contextmanager
 
@@ -11,7 +15,8 @@ import trio
 
 from coterie import BlockingNode, Config
 from coterie.agent import attach
-from tests.agent.clusters import ready_agents
+from coterie.agent.access.tokens import generate_token
+from tests.agent.clusters import agents_with_options, ready_agents
 from tests.agent.dashboard.browser import needs_browser, open_new
 from tests.agent.diagnosis.lossy_cluster import kill_with_shards, lossy_cluster
 from tests.agent.http.served import served
@@ -178,7 +183,7 @@ def test_queue_shows_its_length_and_its_failed_jobs(embedded):
             return "3 jobs, 1 worker, 1 failed" in tab.text(".coordination")
 
         until(is_shown)
-    tab.wait_for_text("3 jobs, 0 workers, 1 failed", ".coordination")
+    tab.wait_for_text("3 jobs, no worker, 1 failed", ".coordination")
     tab.click(".coordination button", "todo")
     tab.click(".queue button", "1 failed")
     tab.wait_for_text("broken", ".value-pane ul")
@@ -280,3 +285,154 @@ def test_keep_resolves_concurrent_values(visit):
         tab.click(".value-pane li button", "Keep")
         tab.wait_for_text("Done", ".result")
         assert second.client.get("v1", "mvregisters", "color")["value"] == [kept]
+
+
+def icon_of(tab, selector):
+    return tab.value(f"document.querySelector('{selector} .status').classList[1]")
+
+
+def worker_of(agent, name="w"):
+    """Return a node that joins the cluster of `agent`."""
+    secret_file = agent.directory / "secret"
+    config = Config(name=name, bind="127.0.0.1:0", join=[agent.gossip], secret_file=secret_file)
+    return BlockingNode(config)
+
+
+def test_failed_jobs_show_their_reasons_and_run_again(visit):
+    with ready_agents(["a"]) as (agent,):
+        with worker_of(agent) as node:
+            node.map("..").update({"one": 1, b"\xff": 2, "three": 3})
+            jobs = node.work("..")
+            for _ in range(3):
+                jobs.get(30).fail(OSError("<img src=x> is down"), final=True)
+        tab = visit(agent.http)
+        tab.click(".coordination button", "3 failed")
+        tab.wait_for_text("OSError: <img src=x> is down", ".failure")
+        assert f"1 attempt, the last at w · {time.strftime('%d/%m/%Y')}" in tab.text(".failure")
+        tab.click("[aria-label='Run base64:/w== again']")
+        tab.click(".value-pane button", "Run all 2 again")
+        tab.wait_for_text("3 jobs, no worker, none failed", ".coordination")
+
+
+def test_queue_without_workers_has_a_warning_after_a_restart(visit):
+    with ready_agents(["a"]) as (agent,):
+        with worker_of(agent) as node:
+            node.map("todo").update(dict.fromkeys("abc"))
+            node.work("todo").get(30)
+            node.sync(acks="all")
+        agent.terminate()
+        agent.wait(30)
+        agent.start(join=[])
+        tab = visit(agent.http)
+        tab.wait_for_text("3 jobs, no worker", ".coordination")
+        assert icon_of(tab, ".coordination") == "suspect"
+
+
+async def test_pane_follows_the_scope_of_its_token(chromium, tmp_path):
+    secret, token = generate_token("write", name="ops")
+    file = tmp_path / "tokens"
+    file.write_text(token.line())
+    async with served(http_tokens=file) as address:
+
+        def check():
+            tab = chromium.open(f"http://{address}/#name=mode&type=register")
+            tab.click("#token")
+            tab.write(secret)
+            tab.press("Enter", 13)
+            tab.wait_for_text("Set", ".value-pane form")
+            file.write_text(token.line().replace("write", "read"))
+            tab.wait_for_text("Read-only", ".value-pane")
+            # The pane renders by itself after each of its own requests.
+            texts = tab.value("""new Promise((done) => {
+                const texts = [], send = window.fetch;
+                window.fetch = (url, options) => {
+                    if (url.includes("type=register")) {
+                        texts.push(document.querySelector(".value-pane").innerText);
+                    }
+                    if (texts.length === 4) done(texts);
+                    return send(url, options);
+                };
+            })""")
+            tab.close()
+            assert all("Read-only" in text for text in texts)
+
+        await trio.to_thread.run_sync(check)
+
+
+def test_command_for_a_second_member_runs_as_shown(visit, tmp_path):
+    with agents_with_options(["b"], "--cluster", "my shop") as (agent,):
+        tab = visit(agent.http)
+        _, *words = shlex.split(tab.text("#members .hint pre"))
+        command = [sys.executable, "-P", "-m", "coterie", *words]
+        with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.DEVNULL) as second:
+            try:
+                tab.wait_for_text("Both members are alive", "h1")
+            finally:
+                second.kill()
+
+
+def test_totals_are_partial_after_a_member_has_left(visit):
+    with ready_agents(["a", "b"]) as (first, second):
+        for agent in first, second:
+            send(agent, "POST", "limits", "login", "k", rate="5", per="1h")
+        tab = visit(first.http)
+        tab.wait_for_text("2 allowed", ".coordination")
+        second.terminate()
+        tab.wait_for_text("1 allowed", ".coordination")
+        assert "partial: hits at b are missing" in tab.text(".coordination")
+        assert icon_of(tab, ".coordination") != "alive"
+        # The graph has no place for this member.
+        tab.wait_for_text("1 left", ".facts")
+        tab.click("#members input")
+        tab.write("left")
+        tab.wait_for_text("b\t left", "#members table")
+
+
+def test_filter_hides_no_gap_and_the_feed_marks_what_it_omits(visit, agents):
+    tab = visit(agents[0].http)
+    tab.click("#events input")
+    tab.write("deploy")
+    for _ in range(501):
+        send(agents[0], "POST", "broadcast", body={"topic": "noise"})
+    tab.wait_for_text("Only the latest 500 events are kept", "#events")
+    set_hidden(tab, is_hidden=True)
+    tab.wait_for_text("Updating", ".banners")
+    set_hidden(tab, is_hidden=False)
+    tab.wait_for_text("was hidden or disconnected since", "#events")
+    assert "The filter hides 499 events" in tab.text("#events")
+
+
+def test_abandoned_requests_are_no_refusal_of_a_user(visit):
+    with ready_agents(["a"]) as (agent,):
+        tab = visit(agent.http)
+        host, port = agent.http.removeprefix("http://").split(":")
+        with frozen(agent):
+            with socket.create_connection((host, int(port))) as connection:
+                connection.sendall(b"GET /v1/members HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            tab.wait_for_text("not responding", ".offline")
+        until(lambda: not tab.text(".offline"))
+        assert "any-local-user" not in json.dumps(agent.client.get("v1", "doctor"))
+
+
+def test_each_limit_has_exactly_one_row(visit):
+    with agents_with_options(["a"], "--expected", "a") as (agent,):
+        for per in "700ms", "0.7", "1.1h", "66m":
+            send(agent, "POST", "limits", "api", "k", rate="100", per=per)
+        exact = {"rate": "100", "per": "66m", "exact": "true"}
+        hit = agent.client.request("POST", "v1", "limits", "api", "k", query=exact)
+        names = ["n" * length + str(number) for length in (60, 300) for number in range(20)]
+        for name in names:
+            send(agent, "POST", "limits", name, "k", rate="5", per="1h")
+        tab = visit(agent.http)
+        tab.wait_for_text("api 100 per 0.7 s\n2 allowed", ".coordination")
+        text = tab.text(".coordination")
+        assert "api 100 per 66 min\n2 allowed" in text
+        assert f"api 100 per 66 min, exact\n{int(hit['admitted'])} allowed" in text
+        assert (text.count("5 per 1 h\n1 allowed"), text.count("partial")) == (len(names), 0)
+
+
+def test_member_named_like_a_directory_has_a_dialog(visit):
+    with ready_agents(["a"]) as (agent,), worker_of(agent, "..") as _:
+        tab = visit(agent.http)
+        tab.click(".graph .member text", "..")
+        tab.wait_for_text("No suspicions recorded", "dialog")

@@ -2,6 +2,7 @@
 
 import json
 import re
+from argparse import ArgumentTypeError
 
 import pytest
 
@@ -9,6 +10,7 @@ from coterie.agent.client import Client
 from coterie.cli.demo.cluster import Agent
 from coterie.cli.subcommands.values import parse_value
 from tests.cli.running import Output, run, run_failing, run_ok
+from tests.typed_values import EXAMPLES, REFUSED
 
 
 def test_counter_increments_and_decrements(agent: Agent, capsys: Output) -> None:
@@ -94,18 +96,13 @@ def test_has_delete_and_reset_reflect_absent_values(agent: Agent, capsys: Output
     run_failing(capsys, 1, "ormap", "get", "nested", "ann", "milk")
 
 
-@pytest.mark.parametrize(
-    ("word", "value"),
-    [
-        *(
-            (word, word)
-            for word in ["dark", "1.10", "1e5", "01", "-0", "True", "NaN", "", " a ", "é"]
-        ),
-        *((word, word) for word in ["Infinity", "1 2", "1" * 5000]),
-        *(("3", 3), ("-0.5", -0.5), ("1.0", 1.0), ("true", True), ("null", None)),
-        *((" 3\n", 3), ('"3"', "3"), (' {"a": [1.10]}', {"a": [1.1]}), ("[]", [])),
-    ],
-)
+@pytest.mark.parametrize("word", REFUSED)
+def test_value_that_starts_like_json_must_be_json(word: str) -> None:
+    with pytest.raises(ArgumentTypeError, match="not valid JSON"):
+        parse_value(word)
+
+
+@pytest.mark.parametrize(("word", "value"), EXAMPLES, ids=lambda each: repr(each)[:24])
 def test_value_is_string_unless_it_round_trips_as_json(word: str, value: object) -> None:
     parsed = json.loads(parse_value(word))
     assert (parsed, type(parsed)) == (value, type(value))
