@@ -20,6 +20,7 @@ Reference: Baquero, Almeida, Lerche, "The problem with embedded CRDT counters an
 (2016).
 """
 
+from collections.abc import Mapping
 from typing import Any
 
 from coterie.crdt.core.errors import CrdtError, OutOfRange
@@ -99,20 +100,12 @@ class PNCounter(Counter):
     def value(self) -> int:
         """The sum of the updates that no reset has seen."""
         parts = self._parts()
-        if isinstance(parts, Sums):
-            assert isinstance(parts, SumsWithMarks)
-            return parts.value()
-        entries = self._kernel.entries
-        value = 0
-        for key in parts:
-            entry = entries.get(key, ())
-            part = entry[0][PAYLOAD] if len(entry) == 1 else _merge_parts(entry)
-            value += part[UP] - part[UP_RESET] - part[DOWN] + part[DOWN_RESET]
-            if len(part) > UNMARKED_LENGTH:
-                value -= takeover_marks.counted_twice(entry, entries, self._prefix)
-        return value
+        if type(parts) is list:
+            return sum_parts(self._kernel.entries, self._prefix, parts)
+        assert isinstance(parts, SumsWithMarks)
+        return parts.value()
 
-    def _own_key(self) -> bytes:
+    def _own_key(self, parts: Sums | list[bytes]) -> bytes:
         """Return the key of the part that this replica increments, which is never a marked part."""
         kernel = self._kernel
         lanes = kernel.lanes
@@ -123,8 +116,10 @@ class PNCounter(Counter):
             return key
         lanes.last_used_lane = lanes.lane
         lane_prefix = self._prefix + lanes.prefix()
-        for key in kernel.key_index.list_range(lane_prefix, after_prefix(lane_prefix)):
-            if not takeover_marks.is_marked(kernel.entries[key]):
+        if isinstance(parts, Sums):
+            parts = kernel.key_index.list_range(lane_prefix, after_prefix(lane_prefix))
+        for key in parts:
+            if key.startswith(lane_prefix) and not takeover_marks.is_marked(kernel.entries[key]):
                 return key
         key = self._prefix + lanes.new_part()
         lanes.on_part_created(key)
@@ -135,7 +130,7 @@ class PNCounter(Counter):
         entry = self._entry(key.removeprefix(self._prefix))
         if not entry or not self.is_visible(entry):
             return
-        target = self._own_key()
+        target = self._own_key(self._parts())
         moved = _merge_parts(entry)
         existing = _merge_parts(self._kernel.entries.get(target, ()))
         totals = tuple(first + second for first, second in zip(moved, existing, strict=True))
@@ -189,9 +184,10 @@ class PNCounter(Counter):
         part = entry[0][PAYLOAD] if len(entry) == 1 else _merge_parts(entry)
         is_reset = part[UP] == part[UP_RESET] and part[DOWN] == part[DOWN_RESET]
         if lane is not cached_lane or is_reset or len(part) > UNMARKED_LENGTH:
-            full_key = self._own_key()
+            parts = self._parts()
+            full_key = self._own_key(parts)
             part = _merge_parts(kernel.entries.get(full_key, ()))
-            self._magnitude_cache = -1, 0
+            self._magnitude_cache = kernel.join_count, _magnitude(kernel.entries, parts)
             self._own_key_cache = lane, full_key
         total_up, total_down, up_reset, down_reset = part
         total_up += up
@@ -209,6 +205,28 @@ class PNCounter(Counter):
         return self._write(full_key, (total_up, total_down, up_reset, down_reset))
 
 
+def sum_parts(entries: Mapping[bytes, Entry], prefix: bytes, keys: list[bytes]) -> int:
+    """Return the value of the counter at `prefix`, whose visible parts are `keys`."""
+    value = 0
+    for key in keys:
+        entry = entries.get(key, ())
+        part = entry[0][PAYLOAD] if len(entry) == 1 else _merge_parts(entry)
+        value += part[UP] - part[UP_RESET] - part[DOWN] + part[DOWN_RESET]
+        if len(part) > UNMARKED_LENGTH:
+            value -= takeover_marks.counted_twice(entry, entries, prefix)
+    return value
+
+
+def _magnitude(entries: Mapping[bytes, Entry], parts: Sums | list[bytes]) -> int:
+    if isinstance(parts, Sums):
+        return parts.totals[MAGNITUDE]
+    magnitude = 0
+    for key in parts:
+        part = _merge_parts(entries.get(key, ()))
+        magnitude += part[UP] + part[DOWN]
+    return magnitude
+
+
 def is_missing_reset(entry: Entry, up: int, down: int) -> bool:
     """Return whether a part has grown beyond the totals of a reset that the part does not show."""
     total_up, total_down, up_reset, down_reset, *_ = _merge_parts(entry)
@@ -223,8 +241,10 @@ def reset_total(entry: Entry) -> int:
 
 def _merge_parts(entry: Entry) -> Part:
     """Merge the concurrent payloads of a part. Totals only grow, so the maximum is the latest."""
+    if len(entry) <= 1:
+        return entry[0][PAYLOAD] if entry else (0, 0, 0, 0)
     parts = [payload for _, _, _, payload in entry]
-    # The zeros stand in for a part without writes, and make `zip` stop after the four totals.
+    # The zeros make `zip` stop after the four totals.
     totals = tuple(map(max, zip((0, 0, 0, 0), *parts, strict=False)))
     marks = takeover_marks.merge(entry)
     return (*totals, marks) if marks else totals

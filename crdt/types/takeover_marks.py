@@ -32,7 +32,10 @@ moved, the owner's decrements before the takeover, decrements moved).
 
 def is_marked(entry: Entry) -> bool:
     """Return whether any of the concurrent writes of a part has a mark."""
-    return any(len(payload) > UNMARKED_LENGTH for _, _, _, payload in entry)
+    for _, _, _, payload in entry:  # noqa: SIM110  # a generator costs more than the usual one item
+        if len(payload) > UNMARKED_LENGTH:
+            return True
+    return False
 
 
 def merge(entry: Entry) -> tuple[TakeoverMark, ...]:
