@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from coterie.bench import http, peers, peers_clusters, peers_requests
+from coterie.bench import http, peers, peers_calls, peers_clusters, peers_requests
 from coterie.bench.agents import WAIT_TIMEOUT_SECONDS, Agents, member_command
 from coterie.bench.cluster import kill_one
 from coterie.bench.measure import summarize
@@ -153,3 +153,14 @@ def test_hung_product_is_reported_as_the_timeout():
         raise TimeoutError
 
     assert peers_clusters.result_or_timeout(hang) == WAIT_TIMEOUT_SECONDS
+
+
+@pytest.mark.slow
+def test_local_calls_are_measured_back_to_back_and_at_a_low_rate(monkeypatch):
+    for name, value in {"ROUNDS": 1, "SECONDS": 0.01, "CALLS_PER_CLOCK_READ": 2}.items():
+        monkeypatch.setattr(peers_calls, name, value)
+    monkeypatch.setattr(peers_calls, "AFTERMATH_SECONDS", 0)
+    rows = list(peers.measure(lambda _: None, only="local calls"))
+    assert [row.label.endswith("100 per second") for row in rows] == [False] * 6 + [True] * 3
+    assert all(row.value > 0 for row in rows)
+    assert all(bool(row.comparisons[0].ratio) == peers.has_redis() for row in rows)

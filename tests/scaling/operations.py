@@ -31,6 +31,21 @@ async def do_job(node, new):
     (await node.work("todo").get(timeout=10)).done()
 
 
+async def retry_job(node, new):
+    node.map("failing")[new] = None
+    jobs = node.work("failing")
+    (await jobs.get(timeout=10)).postpone(0)
+    (await jobs.get(timeout=10)).fail("no", final=True)
+    for job in node.failed_jobs("failing"):
+        job.retry()
+    (await jobs.get(timeout=10)).done()
+
+
+async def do_paced_job(node, new):
+    node.map("paced")[new] = None
+    (await node.work("paced", pace=1, pace_by=lambda job: job.key).get(timeout=10)).done()
+
+
 async def lead(node, _):
     async with node.leadership("leader"):
         pass
@@ -81,6 +96,7 @@ OPERATIONS = {
     "set: read": lambda node, new: (new in node.set("set"), len(node.set("set"))),
     "ormap: write": lambda node, new: node.ormap("ormap").delete(create(node.ormap("ormap"), new)),
     "ormap: read": lambda node, new: (new in node.ormap("ormap"), len(node.ormap("ormap"))),
+    "ormap: one entry": lambda node, _: node.ormap("carts")[create(node.ormap("carts"), "ann")],
     "ormap: first key": lambda node, _: next(iter(node.ormap("ormap")), None),
     "batch": write_batch,
     "drop": lambda node, new: node.drop(create(node, new)),
@@ -116,6 +132,9 @@ OPERATIONS = {
     "sharded: read an empty map": read_sharded_map,
     "shards": lambda node, _: node.shards(),
     "work": do_job,
+    "work: paced": do_paced_job,
+    "failed_jobs": retry_job,
+    "wait_drained": lambda node, _: node.wait_drained("drained", timeout=10),
     "pace": lambda node, new: node.pace(new, every=1),
     "leadership": lead,
     "leader": lambda node, _: node.leader("leader"),
