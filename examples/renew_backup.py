@@ -4,7 +4,7 @@
 
 The program writes every value again under a single replica ID. It then restores the new backup
 into a scratch node, and publishes the file only if the values of both backups are equal. The whole
-procedure is in docs/internals/scaling.md, under "Renewing an aged cluster".
+procedure is in docs/how-to/upgrades.md, under "Renewing an aged cluster".
 
 No public call can write a value without a history, so this program uses internal modules. Run the
 copy that belongs to the installed release.
