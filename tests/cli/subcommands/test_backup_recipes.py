@@ -115,7 +115,7 @@ def test_each_recipe_recovers_from_its_accident(application, capsys, monkeypatch
 
 
 def test_renewal_moves_the_data_into_a_young_cluster(capsys, monkeypatch, tmp_path):
-    page = (ROOT / "docs/internals/scaling.md").read_text()
+    page = (ROOT / "docs/how-to/upgrades.md").read_text()
     section = page.partition(f"## {RENEWAL}")[2].partition("\n## ")[0]
     wait, backup, convert, restore = re.findall(r"(?m)^ +\$ \w+ (.*)", section)
     program, *arguments = convert.split()
