@@ -27,7 +27,7 @@ function Conflict({ current, time, mine, onReplace, onDiscard }) {
   return html`<div class="conflict" role="alert">
     <p class="problem">Not saved. ${current.entries ? `At ${time}, the value was:` : "The value has expired or was deleted. A new one does not expire."}
       ${" "}<${Ttl} seconds=${current.ttl} /></p>
-    ${current.entries > 0 && (current.rows ?? [current]).map(({ text }) => html`<pre class="text">${text}</pre>`)}
+    ${current.entries > 0 && (current.rows ?? [current]).map((each) => html`<pre class="text">${each.text}${each.cut_from && "…"}</pre>`)}
     <p>Your value:</p><pre class="text">${mine}</pre>
     <div class="line">
       <button type="button" class="danger" onClick=${onReplace}>Replace</button>
@@ -79,7 +79,7 @@ export class ValueForm extends Component {
       const saved = await readCurrent(place, key).catch(() => null);
       const isOwn = (saved?.rows ?? [saved]).every((each) => each?.text === formatValue(parseExactly(asJson(text))));
       if (isOwn && drafts.has(this.draft)) drafts.get(this.draft).version = saved.version;
-      this.opened = isOwn ? saved.version : undefined;
+      this.opened = saved?.version ?? this.opened;
       this.forceUpdate();
     };
     const onConflict = async () => this.showConflict(await readCurrent(place, key), text, key);
@@ -102,10 +102,10 @@ export class ValueForm extends Component {
 
   submit = async (event) => {
     event.preventDefault();
-    const { key, value } = event.target;
+    const [key, text] = [event.target.key?.value, event.target.value.value];
     await this.saving;
     const { entry, asksForKey, shown } = this.props;
-    this.save(value.value, asksForKey ? key.value : entry, asksForKey ? null : drafts.get(this.draft)?.version ?? shown.version);
+    this.save(text, asksForKey ? key : entry, asksForKey ? null : drafts.get(this.draft)?.version ?? shown.version);
   };
 
   discard = () => {

@@ -17,7 +17,7 @@ from coterie.node.configuration.durations import NS
 from coterie.node.node import Node
 
 MAX_QUEUES = 64
-"""The number of queues that are described. Those with the most jobs come first."""
+"""The number of queues that are described. Those in trouble come first, and then the longest."""
 
 MAX_EXAMINED_QUEUES = 1000
 
@@ -42,7 +42,7 @@ def describe_queues(node: Node) -> list[dict[str, Any]]:
     names = {*workers, *islice(known, MAX_EXAMINED_QUEUES)}
     queues = (_count_jobs(node, name) | {"workers": workers[name]} for name in sorted(names))
     in_use = [each for each in queues if each["workers"] or each["jobs"] or each["failed"]]
-    in_use.sort(key=lambda each: -each["jobs"] - each["failed"])
+    in_use.sort(key=lambda each: (each["workers"] > 0 and not each["failed"], -each["jobs"]))
     return sorted(in_use[:MAX_QUEUES], key=lambda each: each["name"])
 
 
@@ -54,7 +54,8 @@ def describe_queue(node: Node, name: str) -> dict[str, Any]:
 
 def is_known_queue(node: Node, name: str) -> bool:
     """Return whether the map `name` has had a worker within about a month."""
-    return name in internal_api.peer(node).components.work_queues.names
+    work_queues = internal_api.peer(node).components.work_queues
+    return name in work_queues.names or name in work_queues.count_workers()
 
 
 def _count_jobs(node: Node, name: str) -> dict[str, Any]:

@@ -3,16 +3,22 @@
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
+from coterie.crdt.core.values import pack
 from coterie.gossip.coordination.rate_counters import MAX_COUNT
 
 LIMITER_STATS_TOPIC = "coterie.limiters"
-"""The topic of the query that collects the statistics. Only a query by names has room for them."""
+"""The topic of the query that collects the statistics."""
+
+ALL_LIMITERS = "all"
+"""The payload of a query by name, whose response has room for all limiters."""
+
+MAX_SHORT_RESPONSE_BYTES = 700
 
 MAX_TRACKED_LIMITERS = 256
 """Maximum number of limiters with statistics. The least recently used limiter is evicted first."""
 
 MORE_LIMITERS = "more"
-"""Ends the response of a member that has evicted a limiter."""
+"""Ends a response that lacks limiters, because it has no room or because they were evicted."""
 
 MAX_NAME_LENGTH = 200
 
@@ -43,12 +49,14 @@ class LimiterStats:
             self._has_evicted = True
             self._counts.pop(next(iter(self._counts)), None)
 
-    def payload(self) -> list[Any]:
+    def payload(self, *, is_short: bool) -> list[Any]:
         """Return the response to a `LIMITER_STATS_TOPIC` query."""
         rows: list[Any] = [
             [_shorten(name), *rest, min(counts[True], MAX_COUNT), min(counts[False], MAX_COUNT)]
             for (name, *rest), counts in list(self._counts.items())
         ]
+        if is_short and len(pack(rows)) > MAX_SHORT_RESPONSE_BYTES:
+            return [MORE_LIMITERS]
         return rows + [MORE_LIMITERS] * self._has_evicted
 
 

@@ -619,3 +619,10 @@ def test_sharded_lookup_finds_any_key_and_names_it(tab, agent):
         tab.value("document.querySelector('.value-pane form').requestSubmit()")
         tab.wait_for_text(f"value {number}", ".value-pane pre")
         assert f"The key {key}".split() == tab.text(".value-pane p").split()[:-3]
+
+
+def test_ordinary_map_is_not_taken_for_failed_jobs(tab, agent):
+    put(agent, "maps", "payments.failed", "k", value="only copy")
+    open_new(tab, "payments.failed", "map")
+    tab.wait_for_text("only copy", ".value-pane")
+    assert "again" not in tab.text(".value-pane")
