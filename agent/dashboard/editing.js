@@ -122,8 +122,7 @@ export function guardRepeatedPresses() {
     const control = target.closest("button, dialog, [role=button]");
     const isNear = first && Math.hypot(x - first.x, y - first.y) < (event.pointerType === "touch" ? 40 : 10);
     const isSecond = isNear && (event.detail > 1 || timeStamp - first.timeStamp < DOUBLE_CLICK_MS);
-    const isResubmission = (event.detail > 1 || event.pointerType === "touch") && control?.form;
-    if (isSecond && control && (isResubmission || control !== first.control || control.textContent !== first.text)) {
+    if (isSecond && control && (control.form || control !== first.control || control.textContent !== first.text)) {
       event.preventDefault();
       event.stopPropagation();
       // The press has already moved the focus.

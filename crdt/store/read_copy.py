@@ -42,6 +42,11 @@ class ReadCopy(Kernel):
         )
 
 
+def are_many(leaves: list[bytes]) -> bool:
+    """Return whether a read of `leaves` should use a copy."""
+    return len(leaves) > MAX_DIRECT_READ_LEAVES
+
+
 def is_large(kernel: Kernel, prefix: bytes) -> bool:
     """Return whether a read of the keys under `prefix` should use a copy."""
     limit = MAX_DIRECT_READ_LEAVES

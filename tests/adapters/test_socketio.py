@@ -37,6 +37,9 @@ class Client(socketio.Client):
             # Validating megabytes of text in Python is so slow that the client could miss a ping.
             websocket_extra_options={"skip_utf8_validation": True},
         )
+        # With a new thread for each message, an attachment could overtake its event.
+        trigger = self.eio._trigger_event
+        self.eio._trigger_event = lambda *arguments, **_: trigger(*arguments, run_async=False)
         self.news = Queue()
         self.on("news", self.news.put)
         self.on("echo", lambda data: data)

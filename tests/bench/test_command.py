@@ -138,7 +138,7 @@ def test_peers_topic_receives_against_option(monkeypatch: pytest.MonkeyPatch) ->
 
     monkeypatch.setattr(peers, "measure", measured)
     assert bench("peers", "--against", "PYTHON") == 0
-    assert calls == [{"full": False, "against": "PYTHON"}]
+    assert calls == [{"full": False, "only": "", "against": "PYTHON"}]
 
 
 def test_json_keeps_the_field_names_of_earlier_releases() -> None:

@@ -65,11 +65,15 @@ def test_missing_grpc_package_skips_only_the_grpc_case(package, monkeypatch):
     earlier = ["large_data_set", "watchers", "notification_latency", "over_http", "durable_writes"]
     later = ["process_lifetime", "crdt_speed", "startup", "idle"]
     cluster_cases = ["concurrent_start", "faults"]
-    for module, names in (peers, earlier + later), (peers_clusters, cluster_cases):
+    for module, names in (
+        (peers, ["local_calls", *earlier, *later]),
+        (peers_clusters, cluster_cases),
+    ):
         for name in names:
             monkeypatch.setattr(module, name, lambda *_, name=name, **__: [name])
     notes = []
-    assert list(peers.measure(notes.append)) == earlier[:1] + earlier + later + cluster_cases
+    measured = list(peers.measure(notes.append))
+    assert measured == ["local_calls", earlier[0], *earlier, *later, *cluster_cases]
     (note,) = [note for note in notes if note.startswith("skipping gRPC: ")]
     assert package in note
 

@@ -6,7 +6,7 @@ import os
 import shutil
 import subprocess
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 from websockets.sync.client import connect
@@ -99,6 +99,17 @@ class Tab:
     def navigate(self, url):
         self.command("Security.setIgnoreCertificateErrors", ignore=True)
         self.command("Page.navigate", url=url)
+
+    def reload(self):
+        """Reload, and wait for the new page. A script fails if a navigation overtakes it."""
+        self.value("window.isOld = true")
+        self.command("Page.reload")
+
+        def has_new_page():
+            with suppress(AssertionError):
+                return not self.value("window.isOld")
+
+        until(has_new_page)
 
     def set_viewport(self, width, height, theme="light"):
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}

@@ -168,7 +168,7 @@ async def test_dashboard_works_over_https(chromium, tokens, tmp_path):
             tab.write(ops)
             tab.press("Enter", 13)
             tab.wait_for_text("agent is the only member", "h1")
-            tab.command("Page.reload")
+            tab.reload()
             tab.wait_for_text("agent is the only member", "h1")
             tab.close()
 

@@ -148,7 +148,7 @@ async def test_lag_of_another_member_is_reported_and_exported():
         assert await findings_of(one, "data.behind") == [
             "two is 29 s behind, and is missing 7 updates"
         ]
-        text = text_format(metrics(one, {})).decode()
+        text = text_format(metrics(one, {}, {}, None)).decode()
     assert 'coterie_replication_lag_seconds{member="one"} 0' in text
     assert 'coterie_replication_lag_seconds{member="two"} 29' in text
     assert 'coterie_missing_updates{member="two"} 7' in text
