@@ -5,7 +5,11 @@ from contextlib import nullcontext
 import pytest
 import trio
 
-from coterie.crdt import CrdtError, GCounter
+from coterie.crdt import CrdtError, GCounter, Store
+from coterie.crdt.core.clock import HybridClock
+from coterie.crdt.core.context import MAX_COUNTER
+from coterie.crdt.core.fragment import dot_of
+from coterie.gossip.expiry.cutoffs import Cutoff, decode_cutoffs
 from coterie.gossip.expiry.deadlines import Deadlines
 from coterie.node import BackupError, internal_api
 from coterie.sim.app import SimulatedCluster
@@ -80,6 +84,30 @@ async def test_member_that_left_during_a_drop_does_not_repeat_it(action):
         await trio.sleep(60)
         assert values(cluster) == {42 + added}
         assert not deadlines.cutoffs("stock")
+
+
+def test_batch_beside_a_stale_drop_keeps_its_own_drop_open():
+    store = Store("new", HybridClock(lambda: 10**18))
+    deadlines = Deadlines(store)
+
+    def drop(deadlines, replica, time):
+        held = {"other": MAX_COUNTER, replica: 1}
+        cutoff = Cutoff((time, replica, 2, time), held, is_confirmed=True, is_final=True)
+        deadlines.add_cutoff("stock", cutoff)
+        return cutoff
+
+    earlier = Store("old", HybridClock(lambda: 10**18))
+    drop(Deadlines(earlier), "old", 1)
+    store.join(earlier.state()._replace(complete=False))
+    assert deadlines.may_have_stale_drop("stock")
+    with store.batch():
+        own = drop(deadlines, "new", 2)
+        deadlines.add_cutoff("stock", own._replace(resumed={"new": 3}))
+
+    writes = {dot_of(write)[0]: write for write in deadlines.leaves("stock")[1]}
+    assert sorted(writes) == ["new", "old"]
+    (cutoff,) = decode_cutoffs((writes["new"],)).values()
+    assert (cutoff.time, cutoff.is_open, cutoff.resumed) == (2, True, {"new": 3})
 
 
 @pytest.mark.parametrize("absence", ["cut off", "killed", "stopped keeper"])
