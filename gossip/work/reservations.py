@@ -4,11 +4,11 @@ A claim is usually written only once its job has run for a while, which is too l
 of jobs:
 
 * A job that holds the GIL stops the node's thread. The other workers would see neither a claim nor
-  a response, and run the job too. Unless its jobs are short, a worker therefore *sends* each claim
+  a response, and run the job too. Unless its jobs are short, a worker therefore sends each claim
   first. It chooses that job in a timer, after the node has read its socket, because the others may
   have dealt anew while the previous job held the GIL.
 * A job that kills its process at once would never have an attempt counted. A worker therefore also
-  *commits* the claim of its first job, of every retry, and of some jobs after a worker was lost.
+  commits the claim of its first job, of every retry, and of some jobs after a worker was lost.
 """
 
 from enum import Enum, auto
