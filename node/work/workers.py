@@ -12,7 +12,7 @@ from coterie.node.concurrency.node_lock import uninterrupted
 from coterie.node.configuration.durations import check_timeout
 from coterie.node.context import POLL_SECONDS, NodeContext
 from coterie.node.data.typed_values import Converter
-from coterie.node.errors import CallTimeout, NodeError
+from coterie.node.errors import CallTimeout, NodeError, NotAQueueError
 from coterie.node.work.jobs import JobReader, Worker, to_ns
 from coterie.node.work.paced_jobs import Pace, PacedJobReader
 from coterie.node.work.pacing import Pacer
@@ -91,7 +91,7 @@ class Workers:
         peer = self._node.active_peer()
         peer.store.open(name, LWWMap)
         if name in peer.components.shard_names.by_prefix.values():
-            raise NodeError(
+            raise NotAQueueError(
                 f"cannot use {name!r} as a queue",
                 why="it is a sharded map, whose entries the workers do not see",
                 remedy="put the jobs into `node.map(…)`, under another name",

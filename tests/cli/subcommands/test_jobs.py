@@ -71,3 +71,9 @@ def test_queue_without_workers_is_reported_until_it_is_drained(node, capsys):
 
     node.work(QUEUE).get(30).done()
     assert run_ok(capsys, *wait) == ""
+
+
+def test_waiting_for_a_sharded_map_is_refused_with_the_reason(node, capsys):
+    node.sharded("photos").put("a", 1)
+    wait = "wait", "--for", "drained:photos", "--timeout", "30"
+    assert "it is a sharded map" in run_failing(capsys, 2, *wait)
