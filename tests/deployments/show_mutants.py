@@ -130,6 +130,12 @@ FIRST_SEEDS = {
 }
 """Where the search starts for the mutants that need an uncommon setup or operation."""
 
+OPERATIONS_OF = {
+    "overwrites-end-the-wait": ["long_absence"],
+    "overwrites-end-the-wait-of-shards": ["long_absence"],
+}
+"""The operations of every history, for the mutants that only a rare operation can reveal."""
+
 SCENARIO_MUTANTS = {
     "starts": {
         "silence-means-absent": Bug(
@@ -360,7 +366,10 @@ MUTANTS = HISTORY_MUTANTS | {
 
 def find_catch(name: str) -> tuple[History | None, float]:
     """Return the first run that fails only with the mutant `name`, and the CPU seconds so far."""
-    run = partial(run_scenario, SCENARIO_OF[name]) if name in SCENARIO_OF else run_history
+    if name in SCENARIO_OF:
+        run = partial(run_scenario, SCENARIO_OF[name])
+    else:
+        run = partial(run_history, operations=OPERATIONS_OF.get(name, ()))
     seconds = 0.0
     for seed in count(FIRST_SEEDS.get(name, 0)):
         with MUTANTS[name].planted():
